@@ -46,7 +46,7 @@ use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
 use crate::calls::Calls;
-use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
+use crate::calls::read::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
 use crate::calls::suspension::Salvage;
 use crate::calls::whole_chunks::DataCall;
 use crate::chunks::{Chunks, FetchReply};
@@ -810,7 +810,7 @@ pub fn inspect_attributes(
 }
 
 /// Submits a write within one slot that changes only the bytes in which it differs from `twin`.
-/// See `calls/merges.rs` for its errors.
+/// See `calls/write/page_merges.rs` for its errors.
 pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: Bytes) {
     if core.cluster.io.is_terminated() {
         return core.submit(now, token, call);

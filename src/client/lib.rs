@@ -69,8 +69,8 @@ pub mod internal {
     pub use crate::blocking::staged::Staged;
     pub use crate::blocking::writer::{abandon, into_file, writer};
     use crate::blocking::{Opening, Pending};
-    pub use crate::calls::stream_queue::{StreamPiece, WriteStream};
     pub use crate::calls::whole_chunks::DataCall;
+    pub use crate::calls::write::stream_queue::{StreamPiece, WriteStream};
     pub use crate::core::{
         acquisitions, data_lifetime, evictions, has_lease, holds_write_delegation,
         inspect_attributes, note_invalidation_progress, note_read, on_paged_read, progress_count,

@@ -16,21 +16,21 @@ use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId, UploadId};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
-use super::compaction::CompactionPlanner;
-use super::extents::ExtentMap;
-use super::merges::Merges;
-use super::patches::{Piece, plan, plan_compaction, plan_segments};
+use super::compaction::planner::CompactionPlanner;
 use super::range::RangeStep;
-use super::read::{Read, ReadStep};
-use super::read_ahead::{ReadAhead, prefetch_chunks};
-use super::rewrite_plan::{Scope, avoid_padding};
-use super::rewrite_queue::Rewrites;
-use super::space_waits::SpaceWaits;
-use super::stream_queue::{Stage, Streams};
+use super::read::extents::ExtentMap;
+use super::read::machine::{Read, ReadStep};
+use super::read::read_ahead::{ReadAhead, prefetch_chunks};
+use super::rewrites::plan::{Scope, avoid_padding};
+use super::rewrites::queue::Rewrites;
 use super::table::{CallTable, Changed, Compaction, Running, StagedChunk, Submitted, Work};
-use super::write::{Original, Write, WritePurpose, WriteStep, with_condition};
-use super::write_groups::HeldCommits;
-use crate::calls::prefetch::{prefetch_on_miss, prefetch_on_read};
+use super::write::held_queue::HeldCommits;
+use super::write::machine::{Original, Write, WritePurpose, WriteStep, with_condition};
+use super::write::page_merges::Merges;
+use super::write::patches::{Piece, plan, plan_compaction, plan_segments};
+use super::write::space_waits::SpaceWaits;
+use super::write::stream_queue::{Stage, Streams};
+use crate::calls::read::prefetch::{prefetch_on_miss, prefetch_on_read};
 use crate::chunks::{Chunks, Fetched, NewChunk, Transfer, Uploaded};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -563,7 +563,7 @@ impl DataPath {
 
     /// Uploads chunks of a write, and sends the next commit once all its chunks are acknowledged.
     /// Writeback commits are only marked as ready; [`super::Calls::send_commits`] batches them. See
-    /// also [`super::held_commits`].
+    /// also [`super::write::held_commits`].
     pub(super) fn store(
         &mut self,
         cluster: &mut Cluster,

@@ -5,39 +5,18 @@
 //! the calls that move file data. This module also starts writeback and returns write delegations,
 //! because calls wait for both.
 
-pub(crate) mod compaction;
+mod compaction;
 mod data_path;
-mod delegations;
-pub(crate) mod extents;
-mod group_commit;
-mod hashing;
-mod held_commits;
-mod journal_flush;
-mod journaled_data;
-mod local;
-mod local_attributes;
-mod merges;
-mod overwrites;
-pub(crate) mod patches;
-pub(crate) mod prefetch;
-mod progress;
+mod journal;
 mod range;
 pub(crate) mod read;
-mod read_ahead;
-mod rewrite_plan;
-mod rewrite_queue;
+mod recall_progress;
 mod rewrites;
-mod small_files;
-mod space_waits;
-mod splits;
-pub(crate) mod stream_queue;
-mod streams;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
 pub(crate) mod whole_chunks;
 pub(crate) mod write;
-mod write_groups;
 
 use bytes::Bytes;
 use dfs_proto::level::Needs;
@@ -51,16 +30,16 @@ use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Request, Response, StatusReport};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLock, WriteAt};
 
-use self::compaction::CompactionPlanner;
+use self::compaction::overwritten_slots::Attempt;
+use self::compaction::planner::CompactionPlanner;
 use self::data_path::{DataPath, Finished};
-use self::extents::ExtentMap;
-use self::local::{WaitReason, directories_to_return};
-use self::merges::MergeStep;
-use self::overwrites::Attempt;
+use self::journal::local::{WaitReason, directories_to_return};
 use self::range::RangeWork;
+use self::read::extents::ExtentMap;
+use self::read::prefetch::{prefetch_listings, prefetch_xattrs};
 use self::table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
-use self::write::WritePurpose;
-use crate::calls::prefetch::{prefetch_listings, prefetch_xattrs};
+use self::write::machine::WritePurpose;
+use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -142,7 +121,7 @@ impl Calls {
         cluster.complete_call(token, Ok(Reply::Query(QueryReply::Done)));
     }
 
-    /// Like [`Self::submit`], for a write that is a [merge](merges).
+    /// Like [`Self::submit`], for a write that is a [merge](write::page_merges).
     pub(crate) fn submit_merge(
         &mut self,
         cluster: &mut Cluster,

@@ -8,7 +8,7 @@ use dfs_proto::types::{Attributes, ByteRange, InodeId};
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{AllocateMode, Op, OpReply, Query, QueryReply};
 
-use super::compaction::CompactionPlanner;
+use super::compaction::planner::CompactionPlanner;
 use crate::interface::{Call, Reply};
 use crate::requests::RETRIES_MAX;
 

@@ -11,11 +11,11 @@ use dfs_proto::types::{InodeId, UploadId};
 use dfs_proto::wire::message::{Response, StatusReport};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, QueryReply};
 
-use super::extents::ExtentMap;
 use super::range::RangeWork;
-use super::read::Read;
-use super::write::{Write, WritePurpose};
-use super::write_groups::Group;
+use super::read::extents::ExtentMap;
+use super::read::machine::Read;
+use super::write::held_queue::Group;
+use super::write::machine::{Write, WritePurpose};
 use crate::ids::{CallId, Token};
 use crate::interface::{Call, Reply};
 

@@ -16,7 +16,7 @@
 //!   delegation, any lock may first wait for the session's lock requests in flight on the file.
 //! - A request to the leader may wait for the session to open, for journal entries on the same
 //!   inodes, for one of 1,024 request numbers, and for its reply. It times out after 10 s, unless
-//!   the journal or [a recall](super::progress) is making progress.
+//!   the journal or [a recall](super::recall_progress) is making progress.
 //! - Reads, writes and commits may wait for [jobs](crate::jobs) such as hashing. Jobs never wait.
 //! - A journal batch waits only for the previous batch.
 //! - A commit may wait for its chunks, for the batch that creates the file or sets its attributes,
@@ -25,8 +25,8 @@
 //! - A write-through may wait for up to a second for the uploads of others to the same file.
 //!   In a full cluster, it may wait for the [rewrites](super::rewrites) that were queued before its
 //!   own. These wait only for their requests and chunks.
-//! - A piece of a [stream](super::streams) waits for the earlier pieces, and fails with them.
-//! - A [merge](super::merges) waits for its read. For about 4 s, it may also wait for other changes
+//! - A piece of a [stream](super::write::streams) waits for the earlier pieces, and fails with them.
+//! - A [merge](super::write::page_merges) waits for its read. For about 4 s, it may also wait for other changes
 //!   to the file, or for its delegation.
 //! - A compaction may wait for the limit of 4 concurrent compactions, and for journal entries on
 //!   the file. It times out after 10 s without progress.

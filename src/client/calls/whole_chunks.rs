@@ -6,11 +6,11 @@ use dfs_proto::types::{ByteRange, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source};
 
 use super::Calls;
-use super::patches::{Content, Piece};
-use super::read::Read;
-use super::stream_queue::StreamPiece;
+use super::read::machine::Read;
 use super::table::Work;
-use super::write::WritePurpose;
+use super::write::machine::WritePurpose;
+use super::write::patches::{Content, Piece};
+use super::write::stream_queue::StreamPiece;
 use crate::cluster::Cluster;
 use crate::ids::{Caller, Token};
 use crate::interface::Call;

@@ -10,12 +10,12 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::wire::namespace::WriteAt;
 
-use super::Calls;
-use super::data_path::DataPath;
 use super::held_commits::merge;
+use super::machine::Write;
 use super::stream_queue::{Queued, Stage, StreamPiece};
-use super::table::{Changed, Resume, Work};
-use super::write::Write;
+use crate::calls::Calls;
+use crate::calls::data_path::DataPath;
+use crate::calls::table::{Changed, Resume, Work};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Call;
@@ -27,7 +27,7 @@ const AHEAD_BYTES_MAX: usize = 2 * limits::WRITE_CHUNKS_MAX * limits::CHUNK_BYTE
 const _: () = assert!((AHEAD_BYTES_MAX as u64) < limits::UNCOMMITTED_BYTES_MIN);
 
 impl Calls {
-    pub(super) fn add_piece(&mut self, cluster: &mut Cluster, caller: Caller, piece: StreamPiece) {
+    pub(crate) fn add_piece(&mut self, cluster: &mut Cluster, caller: Caller, piece: StreamPiece) {
         let StreamPiece { position, ino, offset, bytes } = piece;
         let id = caller.id;
         let queued = Queued { call: id, position, bytes: bytes.len(), stage: Stage::Waiting };

@@ -2,13 +2,17 @@
 //! until a compaction. If there is no space for that, the leader refuses it with `Full`, and the
 //! client *rewrites* the slot: it reads it, applies all writes that wait for it, and commits the
 //! result on condition that the slot is unchanged. That frees as much space as it takes, unless
-//! a chunk stays in use elsewhere. In that case, the client [splits](super::splits) the overwritten
+//! a chunk stays in use elsewhere. In that case, the client [splits](self::chunk_splits) the overwritten
 //! chunks that other slots use, and tries again with a smaller [`Scope`].
 //!
 //! A rewrite covers up to two slots, so that writes of up to 1 MiB stay atomic. Each file has one
 //! at a time. A write that cannot be rewritten is repeated as it is, and the leader then admits it
 //! if at all possible: an append, a write next to lost data, or one that keeps losing
 //! the race for its slot.
+
+mod chunk_splits;
+pub(super) mod plan;
+pub(super) mod queue;
 
 use std::ops::Range;
 
@@ -19,15 +23,15 @@ use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{OpReply, WriteAt};
 
+use self::chunk_splits::{SplitStep, Splits};
+use self::plan::{Scope, Selection, plan_rewrite, select_chunks, select_ranges};
+use self::queue::{Member, Rewrite, Rewrites};
 use super::Calls;
 use super::data_path::{DataPath, Finished};
-use super::extents::ExtentMap;
-use super::read::Read;
-use super::rewrite_plan::{Scope, Selection, plan_rewrite, select_chunks, select_ranges};
-use super::rewrite_queue::{Member, Rewrite, Rewrites};
-use super::splits::{SplitStep, Splits};
+use super::read::extents::ExtentMap;
+use super::read::machine::Read;
 use super::table::Work;
-use super::write::{Write, WritePurpose};
+use super::write::machine::{Write, WritePurpose};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Reply;

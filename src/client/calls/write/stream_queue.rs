@@ -43,10 +43,10 @@ impl WriteStream {
 /// See [`WriteStream::piece`].
 #[derive(Clone, Debug)]
 pub struct StreamPiece {
-    pub(super) position: Position,
-    pub(super) ino: InodeId,
-    pub(super) offset: u64,
-    pub(super) bytes: Bytes,
+    pub(crate) position: Position,
+    pub(crate) ino: InodeId,
+    pub(crate) offset: u64,
+    pub(crate) bytes: Bytes,
 }
 
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl Position {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// The upload has not begun.
     Waiting,
     /// Uploading, committing, or about to retry.
@@ -80,23 +80,23 @@ pub(super) enum Stage {
 }
 
 pub(super) struct Queued {
-    pub(super) call: CallId,
-    pub(super) position: Position,
-    pub(super) bytes: usize,
-    pub(super) stage: Stage,
+    pub(crate) call: CallId,
+    pub(crate) position: Position,
+    pub(crate) bytes: usize,
+    pub(crate) stage: Stage,
 }
 
 #[derive(Default)]
-pub(super) struct Streams {
+pub(crate) struct Streams {
     /// None is empty, and everything before its first piece is committed.
     pub(super) queues: Vec<VecDeque<Queued>>,
     /// The calls that must fail because an earlier piece has.
-    pub(super) failing: Vec<(CallId, Status)>,
+    pub(crate) failing: Vec<(CallId, Status)>,
 }
 
 impl Streams {
     /// Fails unless the previous piece is committed or queued.
-    pub(super) fn add(&mut self, piece: Queued) -> Result<(), Status> {
+    pub(crate) fn add(&mut self, piece: Queued) -> Result<(), Status> {
         let position = &piece.position;
         let precedes = |last: &Queued| position.follows(&last.position);
         if let Some(queue) = self.queues.iter_mut().find(|it| it.back().is_some_and(precedes)) {
@@ -119,17 +119,17 @@ impl Streams {
         queues.find_map(|(index, it)| Some((index, it.iter().position(|it| it.call == call)?)))
     }
 
-    pub(super) fn get_mut(&mut self, call: CallId) -> Option<&mut Queued> {
+    pub(crate) fn get_mut(&mut self, call: CallId) -> Option<&mut Queued> {
         self.find(call).map(|(queue, place)| &mut self.queues[queue][place])
     }
 
     /// Whether the call is a piece whose predecessor is not committed yet.
-    pub(super) fn is_behind(&self, call: CallId) -> bool {
+    pub(crate) fn is_behind(&self, call: CallId) -> bool {
         self.find(call).is_some_and(|(_, place)| place > 0)
     }
 
     /// Returns the piece that has become the first of its queue, if any.
-    pub(super) fn on_finished(
+    pub(crate) fn on_finished(
         &mut self,
         call: CallId,
         outcome: Result<(), Status>,

@@ -14,11 +14,11 @@ use dfs_proto::wire::internal::COMPACT_FILES_SINCE;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{FileLayout, Op, OpReply, Query, QueryReply, Source};
 
-use super::Calls;
-use super::data_path::DataPath;
-use super::patches::{Piece, plan_compaction};
-use super::table::Work;
-use super::write::WritePurpose;
+use crate::calls::Calls;
+use crate::calls::data_path::DataPath;
+use crate::calls::table::Work;
+use crate::calls::write::machine::WritePurpose;
+use crate::calls::write::patches::{Piece, plan_compaction};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Reply;
@@ -27,7 +27,7 @@ use crate::writeback::dirty::freeze_trimmed;
 
 impl DataPath {
     /// Starts a batch if one is due, and returns whether it did.
-    pub(super) fn start_small_files(&mut self, cluster: &mut Cluster, busy: bool) -> bool {
+    pub(crate) fn start_small_files(&mut self, cluster: &mut Cluster, busy: bool) -> bool {
         if cluster.level() < COMPACT_FILES_SINCE {
             return false;
         }
@@ -43,7 +43,7 @@ impl DataPath {
     }
 
     /// Commits the files whose chunks are uploaded.
-    pub(super) fn send_small_files(&mut self, cluster: &mut Cluster, members: Vec<CallId>) {
+    pub(crate) fn send_small_files(&mut self, cluster: &mut Cluster, members: Vec<CallId>) {
         let mut calls = Vec::new();
         let mut files = Vec::new();
         for id in members {
@@ -60,7 +60,7 @@ impl DataPath {
 
 impl Calls {
     /// Handles the reply to the query of a batch, and starts a write for each file that needs one.
-    pub(super) fn on_small_layouts(
+    pub(crate) fn on_small_layouts(
         &mut self,
         cluster: &mut Cluster,
         files: Vec<InodeId>,

@@ -1,4 +1,4 @@
-//! Plans the commits of [rewrites](super::rewrites), which must take no more space than they free.
+//! Plans the commits of [rewrites](super), which must take no more space than they free.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -10,11 +10,11 @@ use dfs_proto::posix::pages;
 use dfs_proto::types::ChunkHash;
 use dfs_proto::wire::namespace::{Extent, Source, WriteAt};
 
-use super::extents::ExtentMap;
-use super::patches::{Content, Piece, chunk_bytes, is_zero};
+use crate::calls::read::extents::ExtentMap;
+use crate::calls::write::patches::{Content, Piece, chunk_bytes, is_zero};
 
 /// Maximum number of slots in one rewrite. Nodes hold them twice until the commit.
-pub(super) const REWRITE_SLOTS_MAX: u64 = 2;
+pub(crate) const REWRITE_SLOTS_MAX: u64 = 2;
 
 /// Padding up to this size costs less than the records of another chunk.
 const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
@@ -22,7 +22,7 @@ const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
 /// Which chunks of its slots a rewrite replaces. Replacing more leaves fewer records, but is
 /// refused if one of them stays in use elsewhere.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Scope {
+pub(crate) enum Scope {
     /// Also fills the holes within pages, as a compaction does.
     #[default]
     All,
@@ -167,7 +167,7 @@ pub(super) fn plan_runs(runs: Vec<(u64, &[u8])>) -> Vec<Piece> {
 }
 
 /// Applies [`split_at_size_classes`] to a write, unless it would then need more than one commit.
-pub(super) fn avoid_padding(pieces: Vec<Piece>) -> Vec<Piece> {
+pub(crate) fn avoid_padding(pieces: Vec<Piece>) -> Vec<Piece> {
     let mut exact = Vec::new();
     for piece in &pieces {
         let Content::Chunk(bytes) = &piece.content else {
@@ -207,7 +207,7 @@ mod tests {
     use dfs_proto::wire::namespace::Patch;
 
     use super::*;
-    use crate::calls::patches::{WritePart, extend_parts, plan};
+    use crate::calls::write::patches::{WritePart, extend_parts, plan};
     use crate::requests::session::Session;
 
     #[test]

@@ -13,9 +13,9 @@ use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{ChunkLocation, Extent, LayoutVersion, QueryReply, Source};
 
-use super::compaction::CompactionPlanner;
 use super::extents::{ExtentMap, NewLayout};
 use super::read_ahead::{ReadAhead, STREAMING_BYTES_MIN, choose_range};
+use crate::calls::compaction::planner::CompactionPlanner;
 use crate::chunks::cache::ChunkCache;
 use crate::chunks::{Chunks, Fetched};
 use crate::cluster::Cluster;
@@ -65,7 +65,7 @@ pub(crate) struct Read {
     /// Whether to return entire chunks, including the bytes that the range does not use.
     is_whole_chunk: bool,
     /// Whether the read fails if the file is unlinked.
-    pub(super) requires_link: bool,
+    pub(crate) requires_link: bool,
     /// How many bytes were read sequentially before this read.
     stream_bytes: u64,
     /// See [`ReadAhead::ahead_max`].

@@ -16,19 +16,19 @@ const SHORTAGE_GAP: Duration = Duration::from_secs(1);
 const WAITING_MAX: usize = 16;
 
 #[derive(Default)]
-pub(super) struct SpaceWaits {
+pub(crate) struct SpaceWaits {
     failed_at: BTreeMap<InodeId, Time>,
 }
 
 impl SpaceWaits {
     /// Called when a write has failed for lack of space.
-    pub(super) fn on_failed(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn on_failed(&mut self, now: Time, ino: InodeId) {
         self.failed_at.retain(|_, at| now < *at + SHORTAGE_GAP);
         self.failed_at.insert(ino, now);
     }
 
     /// `writes` counts the file's writes in progress.
-    pub(super) fn may_wait(&self, now: Time, ino: InodeId, writes: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn may_wait(&self, now: Time, ino: InodeId, writes: impl FnOnce() -> usize) -> bool {
         self.failed_at.get(&ino).is_none_or(|at| now >= *at + SHORTAGE_GAP)
             || writes() <= WAITING_MAX
     }

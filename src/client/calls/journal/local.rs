@@ -25,7 +25,7 @@ use dfs_proto::wire::names::{DIRECTORY_BYTES, JOURNALED_LINKS_SINCE, LINKS_MAX, 
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RenameMode};
 use dfs_proto::wire::quota::{CREDIT_SINCE, QuotaUsage};
 
-use super::data_path::DataPath;
+use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
 use crate::metadata::delegated_directories::EntryName;
@@ -37,7 +37,7 @@ use crate::writeback::ReserveOutcome;
 
 /// Why an operation did not complete locally.
 #[derive(Debug)]
-pub(super) enum WaitReason {
+pub(crate) enum WaitReason {
     /// The operation fails with this error; there is nothing to wait for.
     Refused(Status),
     /// The operation waits for the cluster to grant space, inode numbers or quota credit.
@@ -69,7 +69,7 @@ pub(super) fn require(condition: bool) -> Result<(), WaitReason> {
 
 impl DataPath {
     /// Executes the operation locally if the session's delegations allow it.
-    pub(super) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
+    pub(crate) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
         require(cluster.io.config.writeback && cluster.io.is_ready())?;
         require(
             op.footprint()
@@ -395,7 +395,7 @@ impl DataPath {
     /// Handles the last close of an inode whose creation and unlink are both still unsent in the
     /// journal. Neither the open nor the close then needs to be reported to the leader. Returns
     /// false, and does nothing, for any other inode.
-    pub(super) fn close_unflushed(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
+    pub(crate) fn close_unflushed(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
         // After a leader change, the session sends the new leader all its open inodes, even
         // unflushed ones. A leader that has learned of the open must also be told of the close.
         if cluster.open_inodes.reported(ino) == ReportedToLeader::Yes
@@ -525,7 +525,7 @@ impl DataPath {
 
 /// The directory delegations to return before the leader executes `op`, because it changes those
 /// directories or exposes their contents to other sessions.
-pub(super) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> {
+pub(crate) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> {
     let cache = &cluster.cache;
     let footprint = op.footprint();
     let mut directories: Vec<InodeId> = footprint.directories().collect();

@@ -7,7 +7,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, OpReply, Source};
 
-use super::Calls;
+use crate::calls::Calls;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::requests::RequestPurpose;

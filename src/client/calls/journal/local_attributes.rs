@@ -22,8 +22,8 @@ use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{OpReply, SetAttributes, SetTime};
 use dfs_proto::wire::quota::QuotaUsage;
 
-use super::data_path::DataPath;
 use super::local::{Outcome, WaitReason, require};
+use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
 
 /// Maximum size of an inode's cached extended attributes after a local change.

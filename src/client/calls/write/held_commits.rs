@@ -5,7 +5,7 @@
 //!   its data is due, unless something needs the file clean or memory or space is short.
 //! - Concurrent write-throughs of whole slots form a [`Group`]. Its members wait only for each
 //!   other's uploads, so a lone write is sent at once. So do the compactions of
-//!   [small files](super::small_files).
+//!   [small files](crate::calls::compaction::small_files).
 //! - Small write-throughs form a group if they are submitted together, like the modified parts of
 //!   a mapped page.
 
@@ -16,10 +16,10 @@ use dfs_proto::time::Time;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, Source};
 
-use super::Calls;
-use super::data_path::DataPath;
-use super::write::{Write, with_condition};
-use super::write_groups::Group;
+use super::held_queue::Group;
+use super::machine::{Write, with_condition};
+use crate::calls::Calls;
+use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::io::Timer;
@@ -27,7 +27,7 @@ use crate::requests::RequestPurpose;
 
 impl DataPath {
     /// Until when a writeback's next commit waits for more slots. `None` if it does not.
-    pub(super) fn stream_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
+    pub(crate) fn stream_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
         let write = self.table.write(id).filter(|write| write.has_room())?;
         self.writeback.stream_deadline(cluster, write.ino)
     }
@@ -71,7 +71,7 @@ impl DataPath {
     }
 
     /// Takes the write out of its group, and builds its commit.
-    pub(super) fn leave_group(&mut self, id: CallId) -> Option<Op> {
+    pub(crate) fn leave_group(&mut self, id: CallId) -> Option<Op> {
         let write = self.table.write_mut(id)?;
         write.group = None;
         write.next_commit(false)

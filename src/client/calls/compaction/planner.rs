@@ -20,7 +20,7 @@
 //!
 //! **Partly used chunks.** A chunk occupies its full size while any part of it is referenced. A
 //! slot is compacted if the unused parts exceed an eighth of its size. The client that punched the
-//! hole, truncated the file or overwrote the data (see `overwrites.rs`) does this, or else a later
+//! hole, truncated the file or overwrote the data (see `overwritten_slots.rs`) does this, or else a later
 //! reader. Until then, `df` counts the whole chunk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -33,7 +33,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ByteRange, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};
 
-use super::overwrites::Overwrites;
+use super::overwritten_slots::Overwrites;
 use crate::ids::CallId;
 use crate::io::Io;
 

@@ -1,4 +1,4 @@
-//! The writes that wait for [`super::rewrites`], and the rewrites in progress.
+//! The writes that wait for [`crate::calls::rewrites`], and the rewrites in progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -6,14 +6,14 @@ use std::ops::Range;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::InodeId;
 
-use super::rewrite_plan::REWRITE_SLOTS_MAX;
-use super::splits::Splits;
-use super::write::Original;
+use super::chunk_splits::Splits;
+use super::plan::REWRITE_SLOTS_MAX;
+use crate::calls::write::machine::Original;
 use crate::chunks::Shortage;
 use crate::ids::CallId;
 
 /// A write that waits for a rewrite. Its call stays in the table meanwhile.
-pub(super) struct Member {
+pub(crate) struct Member {
     pub(super) call: CallId,
     pub(super) ino: InodeId,
     pub(super) offset: u64,
@@ -32,7 +32,7 @@ impl Member {
     }
 }
 
-pub(super) struct Rewrite {
+pub(crate) struct Rewrite {
     /// The internal call that performs the current step.
     pub(super) call: CallId,
     /// Empty until the slots have been read.
@@ -41,19 +41,19 @@ pub(super) struct Rewrite {
 }
 
 #[derive(Default)]
-pub(super) struct Rewrites {
+pub(crate) struct Rewrites {
     pub(super) waiting: VecDeque<Member>,
     pub(super) running: BTreeMap<InodeId, Rewrite>,
     pub(super) shortage: Shortage,
 }
 
 impl Rewrites {
-    pub(super) fn is_reading_slots(&self, ino: InodeId, call: CallId) -> bool {
+    pub(crate) fn is_reading_slots(&self, ino: InodeId, call: CallId) -> bool {
         self.running.get(&ino).is_some_and(|it| it.call == call && it.members.is_empty())
     }
 
     /// The file whose rewrite waits for this internal call.
-    pub(super) fn file_of(&self, call: CallId) -> Option<InodeId> {
+    pub(crate) fn file_of(&self, call: CallId) -> Option<InodeId> {
         self.running.iter().find(|(_, rewrite)| rewrite.call == call).map(|(ino, _)| *ino)
     }
 

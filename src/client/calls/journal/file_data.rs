@@ -20,10 +20,10 @@ use dfs_proto::wire::batch::{Change, NewContent, NewName, StoredName};
 use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{ChunkClaim, Extent, Patch, Source, WriteAt};
 
-use super::data_path::DataPath;
 use super::local::WaitReason;
-use super::patches::plan_segments;
-use super::table::{StagedChunk, Work};
+use crate::calls::data_path::DataPath;
+use crate::calls::table::{StagedChunk, Work};
+use crate::calls::write::patches::plan_segments;
 use crate::chunks::NewChunk;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -84,7 +84,7 @@ impl DataPath {
 
     /// Starts uploading the file's data as one chunk, and returns the internal call that does it.
     /// `None` if the data contains holes, which only a commit preserves.
-    pub(super) fn stage_chunk(&mut self, cluster: &mut Cluster, ino: InodeId) -> Option<CallId> {
+    pub(crate) fn stage_chunk(&mut self, cluster: &mut Cluster, ino: InodeId) -> Option<CallId> {
         let dirty = &self.writeback.dirty;
         let bytes = Bytes::copy_from_slice(dirty.single_segment(ino, limits::CHUNK_BYTES_MAX)?);
         if plan_segments(&[(0, bytes.clone())], false).len() > 1 {

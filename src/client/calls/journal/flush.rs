@@ -9,7 +9,7 @@ use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::OpReply;
 
-use super::data_path::DataPath;
+use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
 use crate::delegation_policy::speculation::WRITERS_MAX;
 use crate::io::Timer;
@@ -45,7 +45,7 @@ impl DataPath {
 
     /// Handles the reply to a batch, or its timeout, and sends the requests that were waiting for
     /// it. Returns the commit outcome for each file whose data the batch carried.
-    pub(super) fn on_batch_reply(
+    pub(crate) fn on_batch_reply(
         &mut self,
         cluster: &mut Cluster,
         result: Result<Response, Status>,
@@ -162,7 +162,7 @@ impl DataPath {
     /// Gives up write delegations that have gone unused, and idle ones beyond the limit. Called
     /// after each renewal. Most are given up through the journal. The result lists the remaining
     /// inodes, such as open files, for which the caller must send separate requests.
-    pub(super) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
+    pub(crate) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
         let now = cluster.now();
         // Keep speculative delegations while a large directory is being listed. They may look
         // unused only because the call that needs them is waiting for that listing.
@@ -212,7 +212,7 @@ impl DataPath {
 
     /// Gives up an idle write delegation through the journal, so that many returns share one
     /// request. Returns false if the delegation is still needed or is not held.
-    pub(super) fn return_if_idle(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
+    pub(crate) fn return_if_idle(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
         if !self.is_delegation_idle(cluster, ino) {
             return false;
         }

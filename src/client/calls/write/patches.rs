@@ -283,7 +283,7 @@ pub(crate) fn plan_compaction(
 /// Returns `part` of the `written` buffer for use as a chunk. A short part is copied, because a
 /// slice would pin the whole buffer while the chunk cache accounts only for the part. Writes larger
 /// than a slot need no copy, because their chunks are not cached.
-pub(super) fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
+pub(crate) fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
     let is_cached = written.len() as u64 <= limits::SLOT_BYTES;
     let is_short = part.len() < written.len() / 2;
     if is_cached && is_short { Bytes::copy_from_slice(&part) } else { part }
@@ -367,7 +367,7 @@ fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
     merged
 }
 
-pub(super) fn is_zero(bytes: &[u8]) -> bool {
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.first() == Some(&0)
         && bytes.chunks(ZERO_BLOCK_BYTES).all(|block| *block == ZEROS[..block.len()])
 }

@@ -118,7 +118,7 @@ impl ReadAhead {
     /// Records a read, with the file's size if it is known. Returns how many bytes were read
     /// sequentially before it. If the whole file is expected to be read, returns half its size
     /// instead, which makes [`choose_range`] fetch the whole chunk.
-    pub(super) fn on_read(
+    pub(crate) fn on_read(
         &mut self,
         now: Time,
         ino: InodeId,
@@ -183,7 +183,7 @@ impl ReadAhead {
     }
 
     /// If `read` is part of a share, returns how many bytes may be fetched beyond it.
-    pub(super) fn ahead_max(&self, ino: InodeId, read: ByteRange) -> Option<u64> {
+    pub(crate) fn ahead_max(&self, ino: InodeId, read: ByteRange) -> Option<u64> {
         let stream = self.files.get(&ino)?.iter().rfind(|stream| stream.contains(read))?;
         Some(stream.horizon()?.saturating_sub(read.end()))
     }
@@ -213,7 +213,7 @@ impl ReadAhead {
     }
 
     /// Evicts the chunks that a long stream has passed. `read` is about to continue it.
-    pub(super) fn drop_behind(
+    pub(crate) fn drop_behind(
         &mut self,
         cluster: &Cluster,
         chunks: &mut Chunks,
@@ -296,7 +296,7 @@ impl ReadAhead {
 /// Prefetches the chunks of the range into the cache. Returns the file offset reached, which is
 /// before the range's end if too much data is in flight or the allowance is exhausted. See
 /// [`choose_range`] for `stream_bytes` and `ahead_max`.
-pub(super) fn prefetch_chunks(
+pub(crate) fn prefetch_chunks(
     cluster: &mut Cluster,
     chunks: &mut Chunks,
     layout: &Layout,

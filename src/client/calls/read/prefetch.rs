@@ -21,7 +21,7 @@ use dfs_proto::wire::internal::XATTR_SETS_SINCE;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
-use crate::calls::read_ahead::prefetch_chunks;
+use super::read_ahead::prefetch_chunks;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::metadata::allowance::QUERY_BYTES;
@@ -39,7 +39,7 @@ const SHUFFLED_REQUESTS_MAX: usize = 8;
 const SHUFFLED_DATA_BYTES_MAX: u64 = 16 << 10;
 
 /// Called for every read by an application.
-pub(super) fn prefetch_on_read(cluster: &mut Cluster, ino: InodeId, range: ByteRange) {
+pub(crate) fn prefetch_on_read(cluster: &mut Cluster, ino: InodeId, range: ByteRange) {
     if range.offset == 0 {
         cluster.cache.shuffle_prefetch.on_file_read();
     }
@@ -49,7 +49,7 @@ pub(super) fn prefetch_on_read(cluster: &mut Cluster, ino: InodeId, range: ByteR
 }
 
 /// Called after a read has queried a layout that was not cached.
-pub(super) fn prefetch_on_miss(cluster: &mut Cluster, ino: InodeId) {
+pub(crate) fn prefetch_on_miss(cluster: &mut Cluster, ino: InodeId) {
     if !cluster.io.config.caches
         || !cluster.may_prefetch_layouts()
         || cluster.cache.shuffle_prefetch.requests_in_flight >= SHUFFLED_REQUESTS_MAX
@@ -81,7 +81,7 @@ fn prefetch_following(cluster: &mut Cluster, ino: InodeId) {
 }
 
 /// Called before a query is sent. `ls -l` and permission checks ask for the ACL of every file.
-pub(super) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
+pub(crate) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
     let (Query::Xattr { ino, .. } | Query::Xattrs { ino }) = *query else { return };
     let cache = &cluster.cache;
     let is_wanted = |ino: &InodeId| cache.delegations.lacks_xattrs(*ino);
@@ -97,7 +97,7 @@ pub(super) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
 }
 
 /// Prefetches listings after a lookup or readdir. `was_cached` is true if `query` hit the cache.
-pub(super) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached: bool) {
+pub(crate) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached: bool) {
     let cache = &mut cluster.cache;
     match *query {
         Query::Lookup { parent, .. } if was_cached => cache.waste.on_cached_lookup(parent),

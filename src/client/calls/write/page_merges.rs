@@ -19,7 +19,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::namespace::{Patch, Query};
 
-use super::extents::ExtentMap;
+use crate::calls::read::extents::ExtentMap;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::interface::Reply;
@@ -44,7 +44,7 @@ struct Merge {
 }
 
 /// What a merge has to do next.
-pub(super) enum MergeStep {
+pub(crate) enum MergeStep {
     /// Read the range under this call ID.
     Read(CallId),
     /// Try again after the backoff for this attempt.
@@ -57,7 +57,7 @@ pub(super) enum MergeStep {
 
 /// The merges in progress. Each belongs to a `Call::Write`, which keeps the unmerged data.
 #[derive(Default)]
-pub(super) struct Merges {
+pub(crate) struct Merges {
     by_call: BTreeMap<CallId, Merge>,
     /// The merge that waits for each read.
     reads: BTreeMap<CallId, CallId>,
@@ -66,26 +66,26 @@ pub(super) struct Merges {
 }
 
 impl Merges {
-    pub(super) fn add(&mut self, id: CallId, twin: Bytes) {
+    pub(crate) fn add(&mut self, id: CallId, twin: Bytes) {
         self.by_call.insert(id, Merge { twin, ..Merge::default() });
     }
 
-    pub(super) fn remove(&mut self, id: CallId) {
+    pub(crate) fn remove(&mut self, id: CallId) {
         self.by_call.remove(&id);
     }
 
-    pub(super) fn contains(&self, id: CallId) -> bool {
+    pub(crate) fn contains(&self, id: CallId) -> bool {
         self.by_call.contains_key(&id)
     }
 
-    pub(super) fn is_paused(&self, id: CallId) -> bool {
+    pub(crate) fn is_paused(&self, id: CallId) -> bool {
         self.by_call.get(&id).is_some_and(|merge| merge.is_paused)
     }
 
     /// `is_changing` tells whether other calls are changing the file without using the buffer.
     /// Buffering the bytes that were read could then undo their changes. `has_space` tells whether
     /// the buffer can get a reservation.
-    pub(super) fn next_step(
+    pub(crate) fn next_step(
         &mut self,
         cluster: &mut Cluster,
         id: CallId,
@@ -133,12 +133,12 @@ impl Merges {
         MergeStep::Read(read)
     }
 
-    pub(super) fn awaits(&self, read: CallId) -> bool {
+    pub(crate) fn awaits(&self, read: CallId) -> bool {
         self.reads.contains_key(&read)
     }
 
     /// Takes the result of a read. If that has failed, returns the merge and its error.
-    pub(super) fn on_read(
+    pub(crate) fn on_read(
         &mut self,
         read: CallId,
         map: ExtentMap,
@@ -157,7 +157,7 @@ impl Merges {
     }
 
     /// Applies `dirty`, and then the changes in `new`, to the data that was read.
-    pub(super) fn merged(&self, id: CallId, new: &Bytes, dirty: &DirtySnapshot) -> Option<Bytes> {
+    pub(crate) fn merged(&self, id: CallId, new: &Bytes, dirty: &DirtySnapshot) -> Option<Bytes> {
         let Merge { twin, base, .. } = self.by_call.get(&id)?;
         let base = base.as_ref()?;
         if dirty.segments.is_empty() && base.bytes == twin {
@@ -170,7 +170,7 @@ impl Merges {
     }
 
     /// Applies the changes in `new` to `current`. Both begin `skipped` bytes into the merge.
-    pub(super) fn merged_into(
+    pub(crate) fn merged_into(
         &self,
         id: CallId,
         current: &[u8],
@@ -182,7 +182,7 @@ impl Merges {
     }
 
     /// The condition for a commit of the call.
-    pub(super) fn condition(&self, id: CallId, patches: &[Patch]) -> WriteCondition {
+    pub(crate) fn condition(&self, id: CallId, patches: &[Patch]) -> WriteCondition {
         let Some(Merge { base: Some(base), .. }) = self.by_call.get(&id) else {
             return WriteCondition::None;
         };

@@ -10,9 +10,9 @@ use dfs_proto::wire::message::Response;
 use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{Op, QueryReply};
 
+use super::local::may_change;
+use super::local_attributes::{can_journal_attributes, can_journal_xattr};
 use crate::calls::Calls;
-use crate::calls::local::may_change;
-use crate::calls::local_attributes::{can_journal_attributes, can_journal_xattr};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
 use crate::delegation_policy::directories::{DirectoryAcquisitions, Listing, Page};
@@ -29,7 +29,7 @@ impl Calls {
     ///   the leader could run the operation.
     ///
     /// Returns whether a request was sent, in which case the call waits for the reply.
-    pub(super) fn request_delegations(
+    pub(crate) fn request_delegations(
         &self,
         cluster: &mut Cluster,
         id: CallId,

@@ -15,11 +15,11 @@ use dfs_proto::wire::namespace::{
     CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WriteIf, WritebackCommit,
 };
 
-use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
+use super::held_queue::Group;
 use super::patches::{Content, Piece, WritePart, extend_parts};
-use super::rewrite_plan::{REWRITE_SLOTS_MAX, Scope};
-use super::write_groups::Group;
+use crate::calls::compaction::planner::CompactionPlanner;
+use crate::calls::rewrites::plan::{REWRITE_SLOTS_MAX, Scope};
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
 use crate::requests::RETRIES_MAX;
@@ -34,7 +34,7 @@ const THROTTLE_MAX: Duration = Duration::from_millis(250);
 pub(crate) enum WritePurpose {
     /// The application waits for the commit.
     WriteThrough { kill_privileges: bool },
-    /// Replaces chunks in a full cluster. See [`super::rewrites`].
+    /// Replaces chunks in a full cluster. See [`crate::calls::rewrites`].
     Rewrite { condition: WriteCondition, kill_privileges: bool },
     /// Commits buffered writes.
     Writeback(CommitOptions),
@@ -42,7 +42,7 @@ pub(crate) enum WritePurpose {
     /// `waiting_call`.
     Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
     /// Compacts a file of this version as part of a batch, and is never retried. See
-    /// [`super::small_files`].
+    /// [`crate::calls::compaction::small_files`].
     SmallFile(LayoutVersion),
 }
 
@@ -87,15 +87,15 @@ pub(crate) struct Committed {
 
 /// What is needed to start a write-through again.
 #[derive(Debug)]
-pub(super) struct Original {
-    pub(super) at: WriteAt,
-    pub(super) bytes: Bytes,
-    pub(super) kill_privileges: bool,
+pub(crate) struct Original {
+    pub(crate) at: WriteAt,
+    pub(crate) bytes: Bytes,
+    pub(crate) kill_privileges: bool,
     /// Length of the prefix of `bytes` that has been committed.
-    pub(super) committed: usize,
+    pub(crate) committed: usize,
     /// Number of rewrites that have failed.
-    pub(super) failures: u32,
-    pub(super) scope: Scope,
+    pub(crate) failures: u32,
+    pub(crate) scope: Scope,
 }
 
 /// A write in progress.
@@ -104,16 +104,16 @@ pub(crate) struct Write {
     pub(crate) ino: InodeId,
     pub(crate) purpose: WritePurpose,
     /// Set until the first attempt is sent, if that may share a request.
-    pub(super) group: Option<Group>,
+    pub(crate) group: Option<Group>,
     /// Pieces that are waiting for their chunks to be hashed. They are then appended to `parts`.
-    pub(super) hashing: HashQueue,
+    pub(crate) hashing: HashQueue,
     parts: VecDeque<WritePart>,
     retry: Retry,
     pub(crate) retries: u32,
-    /// Set if the write can turn into a [rewrite](super::rewrites).
-    pub(super) original: Option<Original>,
+    /// Set if the write can turn into a [rewrite](crate::calls::rewrites).
+    pub(crate) original: Option<Original>,
     /// Whether an upload has failed for lack of space, even with a grant.
-    pub(super) found_nodes_full: bool,
+    pub(crate) found_nodes_full: bool,
     /// The offset of the first patch.
     offset: Option<u64>,
     /// The bytes that this write counts toward the client's limit on write-throughs in progress.
@@ -121,7 +121,7 @@ pub(crate) struct Write {
     /// Whether a commit returned the write delegation, or may have.
     pub(crate) returned: bool,
     /// Whether the written extents are exempt from compaction by this client.
-    pub(super) keeps_layout: bool,
+    pub(crate) keeps_layout: bool,
     /// Whether a compaction that this write waited for ran out of space.
     no_space_to_compact: bool,
     /// Slots to compact before the next attempt, after the one that is being compacted.
@@ -159,13 +159,13 @@ impl Write {
     }
 
     /// Whether the leader should ask for a rewrite instead of using its last headroom.
-    pub(super) fn can_rewrite(&self) -> bool {
+    pub(crate) fn can_rewrite(&self) -> bool {
         self.original.as_ref().is_some_and(|original| original.failures == 0)
     }
 
     /// Abandons the remaining commits if a rewrite may overcome this failure. The write is then
     /// idle until it is finished or gets new pieces.
-    pub(super) fn take_for_rewrite(
+    pub(crate) fn take_for_rewrite(
         &mut self,
         failure: Status,
         session: &mut Session,
@@ -184,7 +184,7 @@ impl Write {
     }
 
     /// Joins the [`Group`] that suits a write of just these pieces, if any.
-    pub(super) fn join_group(&mut self, pieces: &[Piece]) {
+    pub(crate) fn join_group(&mut self, pieces: &[Piece]) {
         if let WritePurpose::WriteThrough { .. } = self.purpose
             && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
         {
@@ -249,7 +249,7 @@ impl Write {
         self.parts.iter_mut().for_each(|part| part.committing = false);
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.parts.is_empty() && self.hashing.is_empty()
     }
 
@@ -552,7 +552,7 @@ impl Write {
 }
 
 /// Turns an `Op::Write` into an `Op::WriteIf`, if that makes a difference.
-pub(super) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
+pub(crate) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
     match op {
         Op::Write { ino, patches, chunks, kill_privileges }
             if can_rewrite || condition != WriteCondition::None =>
@@ -583,7 +583,7 @@ fn inline_to_chunks(part: &mut WritePart, session: &mut Session) -> Vec<NewChunk
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::calls::patches::plan;
+    use crate::calls::write::patches::plan;
     use crate::metadata::delegations::blank_for_test;
     use dfs_proto::types::{NodeId, SessionId};
     use dfs_proto::wire::namespace::ChunkClaim;

@@ -1,4 +1,4 @@
-//! Splits chunks that hold data of several slots, so that a [rewrite](super::rewrites) can free the
+//! Splits chunks that hold data of several slots, so that a [rewrite](super) can free the
 //! part that its own slots use. Such chunks come from scattered buffered writes, from appends, and
 //! from copies whose source is gone.
 //!
@@ -17,8 +17,8 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::namespace::{Extent, Query, QueryReply, Source, WriteAt};
 
-use super::patches::Piece;
-use super::rewrite_plan::plan_runs;
+use super::plan::plan_runs;
+use crate::calls::write::patches::Piece;
 use crate::interface::Reply;
 
 /// A chunk's other extents are usually near, so the first search begins only this far back.

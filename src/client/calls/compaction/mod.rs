@@ -1,0 +1,5 @@
+//! Compacts slots.
+
+pub(super) mod overwritten_slots;
+pub(super) mod planner;
+mod small_files;
