@@ -22,13 +22,11 @@ mod late_sizes;
 pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
-mod name_check_state;
-mod name_checks;
+pub(crate) mod names;
 mod ordering;
 pub(crate) mod profile;
 mod readers;
 pub(crate) mod recorder;
-mod rename_race;
 pub(crate) mod request_state;
 pub mod requests;
 mod routing;
@@ -64,9 +62,9 @@ use grant_state::Grants;
 use mmap::barriers::{Barriers, Blocked, Pending};
 use mmap::diff::Diff;
 use mmap::writeback_queue::WritebackQueue;
-use name_check_state::NameCheck;
+use names::check_state::NameCheck;
+use names::rename_race::RenameRaces;
 use recorder::Recorder;
-use rename_race::RenameRaces;
 
 /// An action for the driver.
 #[derive(Debug)]

@@ -31,11 +31,10 @@ mod file;
 mod files;
 mod grants;
 mod held;
-mod in_flight;
+pub(super) mod in_flight;
 mod inheritance;
 mod invalidations;
 mod listings;
-mod names;
 pub(crate) mod notifications;
 mod page_use;
 mod refresh;
@@ -56,6 +55,7 @@ use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId, ROOT};
 
+use crate::fs::names::{NameEvent, Names};
 use crate::fs::profile::KernelProfile;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
 use acls::Acls;
@@ -68,14 +68,12 @@ use invalidations::{
     InvalidationId, InvalidationOutput, Invalidations, RecallConditions, RecallId,
 };
 use listings::Listings;
-use names::{NameEvent, Names};
 use notifications::{KernelTask, Notification, Notifications};
 use snap_dirs::SnapDirs;
 use span::Span;
 use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, CONGESTION_THRESHOLD, DrainScope, TRANSFERS_IN_A_ROW};
-pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX, Unleased};
 pub use notifications::SizeExtension;
 pub(crate) use notifications::Visit;
 pub use ttl::Leases;

@@ -9,12 +9,15 @@
 //! for the recall. Such a dentry is *guarded* instead. Linux checks a directory's permissions
 //! before it uses any of its dentries, and the attributes of a directory with unleased dentries get
 //! no TTL. So the mount sees a GETATTR first, and holds it if a guarded name has changed; see
-//! `fs/name_checks.rs`. If that request has the lock itself, it waits until the dentry expires,
+//! `checks.rs`. If that request has the lock itself, it waits until the dentry expires,
 //! which is why dentries have a short TTL.
 
 mod aliases;
+pub(super) mod check_state;
+mod checks;
 mod leased;
 mod recalls;
+pub(super) mod rename_race;
 mod unleased;
 mod unlinks;
 
@@ -28,16 +31,14 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::RenameMode;
 
-use super::in_flight::InFlight;
-use super::notifications::{Notification, Notifications};
-use super::ttl::Leases;
+use crate::fs::kernel_cache::Leases;
+use crate::fs::kernel_cache::in_flight::InFlight;
+use crate::fs::kernel_cache::notifications::{Notification, Notifications};
 use crate::fs::requests::{CachePolicy, Reply, Request, Token};
 use aliases::Aliases;
 use leased::{Dentry, LeasedDentries, RETENTION, Renewal};
-use unleased::{Removal, UnleasedDentries};
+use unleased::{DentryId, Removal, Unleased, UnleasedDentries};
 use unlinks::{Unlink, Unlinks};
-
-pub(crate) use unleased::{DentryId, Unleased};
 
 /// How long a thread is given to apply a reply, where no lock and no later request shows that it
 /// has. This covers a default period of CPU throttling.

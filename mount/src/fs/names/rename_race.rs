@@ -12,7 +12,7 @@
 //! A lookup does not say which system call it belongs to. These facts tell:
 //!
 //! - A rename holds the lock of the source's directory, so its source is still among the unleased
-//!   dentries (see `kernel_cache/names`). If that dentry goes while the lookup waits, it is no
+//!   dentries (see `unleased.rs`). If that dentry goes while the lookup waits, it is no
 //!   rename.
 //! - A rename sends no other request between its lookups. Threads outside the mount's PID namespace
 //!   all have ID 0, so this says nothing about them. Their permission checks, which precede the
@@ -33,8 +33,8 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{FileKind, InodeId};
 
-use super::kernel_cache::Unleased;
-use super::requests::{CachePolicy, Reply, Request};
+use super::unleased::Unleased;
+use crate::fs::requests::{CachePolicy, Reply, Request};
 
 /// Marks the number of a decoy. The cluster counts its inode numbers up from 1.
 const DECOY_BIT: u64 = 1 << 63;
@@ -44,7 +44,7 @@ const REFUSAL_RETENTION: Duration = limits::KERNEL_NAMES_TTL.saturating_mul(2);
 
 /// A directory, and the hash of a name in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Link(InodeId, u64);
+pub(crate) struct Link(InodeId, u64);
 
 impl Link {
     pub fn new(parent: InodeId, name: &[u8]) -> Self {
@@ -79,7 +79,7 @@ struct Checks {
 
 /// What the mount knew when a lookup arrived.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Lookup {
+pub(crate) struct Lookup {
     pub link: Link,
     /// `None` for a thread without an ID.
     previous: Option<Step>,
@@ -112,13 +112,13 @@ impl Lookup {
 
 /// An inode that stands in for another.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Decoy {
+pub(crate) struct Decoy {
     pub real: InodeId,
     pub sent: Time,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct RenameRaces {
+pub(crate) struct RenameRaces {
     threads: IdMap<u32, Thread>,
     next_sweep: Time,
     checks: IdMap<InodeId, Checks>,

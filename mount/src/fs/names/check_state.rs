@@ -1,13 +1,13 @@
-//! The state of a reply that `name_checks.rs` holds.
+//! The state of a reply that `checks.rs` holds.
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 
-use super::kernel_cache::DentryId;
-use super::requests::Reply;
+use super::unleased::DentryId;
+use crate::fs::requests::Reply;
 
 #[derive(Debug)]
-pub(super) struct NameCheck {
+pub(crate) struct NameCheck {
     pub reply: Reply,
     /// The dentries up to this one were correct at some time during the request.
     pub verified: DentryId,
@@ -25,7 +25,7 @@ pub(super) struct NameCheck {
 
 /// The latest removal marker that was sent for a reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Marker {
+pub(crate) struct Marker {
     pub id: u64,
     pub is_last: bool,
     pub deadline: Time,

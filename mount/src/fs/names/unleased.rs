@@ -1,7 +1,7 @@
 //! Tracks the dentries that the kernel may use although no lease covers them, and removes them.
 //!
 //! Every removal takes the directory's lock. Its completion therefore also proves that no rename
-//! still has the dentry as its source; see `fs/rename_race.rs`.
+//! still has the dentry as its source; see `rename_race.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
