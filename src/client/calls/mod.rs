@@ -1,9 +1,19 @@
 //! Executes application calls: starts each one, defers it while it depends on other work, and
 //! delivers its result exactly once.
 //!
-//! The call table holds the state of each call in progress, and the [data path](data_path) drives
-//! the calls that move file data. This module also starts writeback and returns write delegations,
-//! because calls wait for both.
+//! The call [`table`] holds the state of each call in progress. This module also starts writeback
+//! and returns write delegations, because calls wait for both.
+//!
+//! | folder | job |
+//! | --- | --- |
+//! | [`read`] | reads, read-ahead and prefetching |
+//! | [`mod@write`] | uploads and commits |
+//! | [`rewrites`] | overwrites in a full cluster |
+//! | [`compaction`] | stores fragmented slots again, in the background |
+//! | [`journal`] | metadata changes under write delegations |
+//!
+//! The folders form one layer: each adds methods to [`DataPath`] or [`Calls`], and may register,
+//! resume and finish calls. Their headers say what else they call.
 
 mod compaction;
 mod data_path;

@@ -1,4 +1,12 @@
-//! Changes metadata locally.
+//! Changes metadata under write delegations, without waiting for the leader.
+//!
+//! [`delegations`] acquires them. [`local`] and [`local_attributes`] check an operation, apply it
+//! to the cache and append it to the [journal](crate::requests::journal). [`file_data`] adds a new
+//! file's data to its rename or link, and [`flush`] sends the entries. The folder owns only the
+//! uploads of that data; the journal itself belongs to `requests`.
+//!
+//! It may call `cluster`, `chunks`, `writeback` and `locks`. It plans data with [`super::write`],
+//! releases the commits that wait there for an entry, and keeps [`super::compaction`] informed.
 
 mod delegations;
 mod file_data;

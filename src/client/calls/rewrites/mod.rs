@@ -8,7 +8,11 @@
 //! A rewrite covers up to two slots, so that writes of up to 1 MiB stay atomic. Each file has one
 //! at a time. A write that cannot be rewritten is repeated as it is, and the leader then admits it
 //! if at all possible: an append, a write next to lost data, or one that keeps losing
-//! the race for its slot.
+//! the race for its slot. The leader's rule is in `node/src/namespace/ops/data/admission.rs`.
+//!
+//! Writes enter at [`DataPath::on_write_failed`]. The folder owns the [`queue`] in which they wait.
+//! It may call `cluster` and `chunks`, runs its steps through [`super::read`] and [`super::write`],
+//! and asks [`super::compaction`] to reclaim space.
 
 mod chunk_splits;
 pub(super) mod plan;
