@@ -231,7 +231,7 @@ impl Core {
     pub fn keep_exclusive_write(&mut self, now: Time, ino: InodeId) -> bool {
         let is_exclusive = self.has_exclusive_write(now, ino);
         if is_exclusive {
-            self.cluster.cache.delegations.update_write_state(ino, |state| state.is_pinned = true);
+            self.cluster.update_write_state(ino, |state| state.is_pinned = true);
         }
         is_exclusive
     }
@@ -572,10 +572,7 @@ impl Core {
             RequestPurpose::Report(ino) => cluster.on_reported(ino, result),
             RequestPurpose::Revocation(id) => cluster.on_revoked(id),
             RequestPurpose::ReturnWrite(ino) => {
-                cluster
-                    .cache
-                    .delegations
-                    .update_write_state(ino, |state| state.is_return_sent = false);
+                cluster.update_write_state(ino, |state| state.is_return_sent = false);
                 calls.data.writeback.on_write_returned(cluster, ino, result.is_ok())
             }
             RequestPurpose::Acquire => {

@@ -23,7 +23,7 @@ use super::write::held_queue::HeldCommits;
 use super::write::page_merges::Merges;
 use super::write::space_waits::SpaceWaits;
 use super::write::stream_queue::Streams;
-use crate::chunks::{Chunks, Transfer};
+use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::{Call, Reply};
@@ -87,13 +87,6 @@ impl DataPath {
     ) {
         let deadline = cluster.io.op_deadline();
         self.table.insert(id, Running { token, deadline, changed, work });
-    }
-
-    pub(super) fn on_transfer(&mut self, cluster: &mut Cluster, transfer: Transfer) -> Finished {
-        match transfer {
-            Transfer::Fetched(fetched) => self.on_fetched(cluster, fetched),
-            Transfer::Uploaded(uploaded) => self.on_uploaded(cluster, uploaded),
-        }
     }
 
     pub(super) fn on_job_done(&mut self, cluster: &mut Cluster, outcome: JobOutcome) -> Finished {

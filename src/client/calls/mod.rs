@@ -264,14 +264,10 @@ impl Calls {
                 return self.defer_for(cluster, new, files, Resume::Begin, purpose);
             }
         }
+        let caller = Caller::application(id, token);
         match call {
             Call::Op(op) => {
-                self.data.register_change(
-                    cluster,
-                    Caller::application(id, token),
-                    Changed::by_op(&op),
-                    Work::Request,
-                );
+                self.data.register_change(cluster, caller, Changed::by_op(&op), Work::Request);
                 self.data.note_truncation(cluster, &op);
                 cluster.send_op_for_call(op, id);
             }
@@ -284,11 +280,7 @@ impl Calls {
             Call::Locate { ino, range } => {
                 let mut map = ExtentMap::new(ino, range);
                 let query = map.next_query(None, 0);
-                self.data.register_call(
-                    cluster,
-                    Caller::application(id, token),
-                    Work::Locate(Box::new(map)),
-                );
+                self.data.register_call(cluster, caller, Work::Locate(Box::new(map)));
                 cluster.query(query, RequestPurpose::Call(id));
             }
             Call::Write { .. } => self.begin_write(cluster, Submitted { id, token, call }),
@@ -303,12 +295,7 @@ impl Calls {
                     Ok(work) => {
                         let step = work.next();
                         let work = Work::Range(Box::new(work));
-                        self.data.register_change(
-                            cluster,
-                            Caller::application(id, token),
-                            changed,
-                            work,
-                        );
+                        self.data.register_change(cluster, caller, changed, work);
                         let finished = self.data.on_range_step(cluster, id, step);
                         self.finish_if_done(cluster, finished);
                     }
@@ -333,11 +320,7 @@ impl Calls {
             Call::EndSession => self.data.end_session(cluster, id, token),
             Call::Status(address) => {
                 let target = address.map_or(Target::Leader, node_at);
-                self.data.register_call(
-                    cluster,
-                    Caller::application(id, token),
-                    Work::Status { first: None },
-                );
+                self.data.register_call(cluster, caller, Work::Status { first: None });
                 cluster.send_request(Request::Status, target, RequestPurpose::Call(id));
             }
             Call::ClusterTime => {
@@ -527,16 +510,7 @@ impl Calls {
         if let Some(running) = self.data.table.get_mut(id) {
             running.work = Work::Status { first: Some(report) };
         }
-        let target = Target::Node(leader);
-        let timeout = cluster.io.config.timing.attempt;
-        let Cluster { io, requests, .. } = cluster;
-        requests.send_request_within(
-            io,
-            Request::Status,
-            target,
-            RequestPurpose::Call(id),
-            timeout,
-        );
+        cluster.send_briefly(Request::Status, Target::Node(leader), RequestPurpose::Call(id));
     }
 
     /// Called when a call's retry is due or its deadline has passed.
@@ -583,7 +557,10 @@ impl Calls {
     }
 
     pub(crate) fn on_transfer(&mut self, cluster: &mut Cluster, transfer: Transfer) {
-        let finished = self.data.on_transfer(cluster, transfer);
+        let finished = match transfer {
+            Transfer::Fetched(fetched) => self.data.on_fetched(cluster, fetched),
+            Transfer::Uploaded(uploaded) => self.data.on_uploaded(cluster, uploaded),
+        };
         self.finish_if_done(cluster, finished);
     }
 
@@ -920,7 +897,7 @@ impl Calls {
     pub(crate) fn return_write_delegation(&mut self, cluster: &mut Cluster, ino: InodeId) {
         cluster.cache.end_directory_delegation(ino);
         if !cluster.write_state(ino).is_returning {
-            cluster.cache.delegations.update_write_state(ino, |state| state.is_returning = true);
+            cluster.update_write_state(ino, |state| state.is_returning = true);
             self.data.locks.publish(cluster, ino);
         }
         if !cluster.io.has_injected_bug(InjectedBug::FlushForgotten) {

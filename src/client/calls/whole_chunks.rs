@@ -7,7 +7,6 @@ use dfs_proto::wire::namespace::{Patch, Source};
 
 use super::Calls;
 use super::read::machine::Read;
-use super::table::Work;
 use super::write::machine::WritePurpose;
 use super::write::patches::{Content, Piece};
 use super::write::stream_queue::StreamPiece;
@@ -66,9 +65,7 @@ impl Calls {
                 self.finish_if_done(cluster, finished);
             }
             DataCall::ReadChunk { ino, offset } => {
-                let mut read = Box::new(Read::whole_chunk(ino, offset));
-                read.query_extents(cluster, caller.id, None);
-                self.data.register_call(cluster, caller, Work::Read(read));
+                self.data.read_current(cluster, caller, Read::whole_chunk(ino, offset));
             }
             DataCall::WriteExtents { ino, patches, chunk } => {
                 let pieces = patches.into_iter().map(|it| piece(it, chunk.clone())).collect();

@@ -162,6 +162,12 @@ impl Cluster {
         self.requests.send_request(&mut self.io, request, target, purpose);
     }
 
+    /// Like [`Self::send_request`], but gives up after the timeout of a single attempt.
+    pub(crate) fn send_briefly(&mut self, request: Request, to: Target, purpose: RequestPurpose) {
+        let timeout = self.io.config.timing.attempt;
+        self.requests.send_request_within(&mut self.io, request, to, purpose, timeout);
+    }
+
     /// Sets the session's total space reservation to `bytes`, and requests more inode numbers if
     /// needed. Does nothing if `bytes` is `None`.
     pub(crate) fn reserve(&mut self, bytes: Option<u64>) {
@@ -196,6 +202,10 @@ impl Cluster {
 
     pub(crate) fn write_state(&self, ino: InodeId) -> WriteState {
         self.cache.delegations.write_state(ino)
+    }
+
+    pub(crate) fn update_write_state(&mut self, ino: InodeId, edit: impl FnOnce(&mut WriteState)) {
+        self.cache.delegations.update_write_state(ino, edit);
     }
 
     /// The cached attributes, if they are valid now. Ignores buffered writes.

@@ -16,9 +16,7 @@ impl Cluster {
     /// Sends a prefetch query with a single attempt's timeout. A late reply means that the leader
     /// or the network is busy, and application requests take priority.
     pub(crate) fn send_prefetch(&mut self, query: Query, purpose: RequestPurpose) {
-        let Cluster { io, requests, .. } = self;
-        let timeout = io.config.timing.attempt;
-        requests.send_request_within(io, Request::Query(query), Target::Leader, purpose, timeout);
+        self.send_briefly(Request::Query(query), Target::Leader, purpose);
     }
 
     /// Prefetches the page of a listing that follows `after`. Returns false, and sends nothing, if

@@ -203,9 +203,7 @@ impl LockRequest {
         let Some(&(range, _)) = self.steps.front().filter(|_| self.was_sent) else { return };
         let OwnerKey { ino, kind, key } = self.owner;
         let query = Request::Query(Query::LeaveLockQueue { ino, kind, key, range });
-        let Cluster { io, requests, .. } = cluster;
-        let timeout = io.config.timing.attempt;
-        requests.send_request_within(io, query, Target::Leader, RequestPurpose::Ignored, timeout);
+        cluster.send_briefly(query, Target::Leader, RequestPurpose::Ignored);
     }
 
     /// Whether the request is repeated until it succeeds: it releases, publishes or restores locks.

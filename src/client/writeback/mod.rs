@@ -687,7 +687,7 @@ impl Writeback {
         let mut refused = Vec::new();
         let before = cluster.write_state(ino);
         let is_over = matches!(result, Ok(()) | Err(Status::Damaged));
-        cluster.cache.delegations.update_write_state(ino, |state| {
+        cluster.update_write_state(ino, |state| {
             state.is_return_in_commit = false;
             state.is_return_uncertain = !is_over && (returned || state.is_return_uncertain);
         });
@@ -797,7 +797,7 @@ impl Writeback {
             !self.dirty.is_dirty(ino) || cluster.io.has_injected_bug(InjectedBug::FlushForgotten);
         let state = cluster.write_state(ino);
         if clean && state.is_returning && !state.is_return_sent {
-            cluster.cache.delegations.update_write_state(ino, |state| state.is_return_sent = true);
+            cluster.update_write_state(ino, |state| state.is_return_sent = true);
             cluster.send_op(Op::ReturnWrite { ino }, RequestPurpose::ReturnWrite(ino));
         }
     }
@@ -811,7 +811,7 @@ impl Writeback {
         was_returned: bool,
     ) {
         let is_dirty = self.dirty.is_dirty(ino);
-        cluster.cache.delegations.update_write_state(ino, |state| {
+        cluster.update_write_state(ino, |state| {
             state.is_returning = false;
             state.is_pinned = false;
             state.is_return_uncertain &= is_dirty;
@@ -835,7 +835,7 @@ impl Writeback {
         let pinned = cluster.cache.delegations.write_states().filter(|(_, state)| state.is_pinned);
         for (ino, _) in pinned.collect::<Vec<_>>() {
             let is_open = cluster.open_inodes.is_open(ino);
-            cluster.cache.delegations.update_write_state(ino, |state| state.is_pinned = is_open);
+            cluster.update_write_state(ino, |state| state.is_pinned = is_open);
         }
         self.credits.return_idle(cluster, &self.dirty);
         if self.charge(cluster) == 0 {

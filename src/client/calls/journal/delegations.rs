@@ -242,7 +242,7 @@ impl Calls {
         if is_unlisted && cluster.cache.delegations.holds_write(ino) {
             self.return_write_delegation(cluster, ino);
         }
-        cluster.cache.delegations.update_write_state(ino, |state| state.is_requested = false);
+        cluster.update_write_state(ino, |state| state.is_requested = false);
         cluster.policy.directories.end(ino)
     }
 }

@@ -121,6 +121,12 @@ impl DataPath {
         None
     }
 
+    /// Starts a read that gets its layout from the leader, never from the cache.
+    pub(super) fn read_current(&mut self, cluster: &mut Cluster, caller: Caller, mut read: Read) {
+        read.query_extents(cluster, caller.id, None);
+        self.register_call(cluster, caller, Work::Read(Box::new(read)));
+    }
+
     /// See [`ReadAhead::drop_behind`].
     pub(crate) fn drop_behind(&mut self, cluster: &Cluster, ino: InodeId, read: ByteRange) {
         self.read_ahead.drop_behind(cluster, &mut self.chunks, ino, read);
@@ -234,10 +240,8 @@ impl DataPath {
                 Some((id, Ok(Reply::Bytes(read.add_dirty(bytes)))))
             }
             Work::Compaction(compaction) => {
-                let Compaction { slot, waiting_call, read } = &**compaction;
+                let Compaction { slot, waiting_call, ref read } = **compaction;
                 let ino = read.map.ino;
-                let slot = *slot;
-                let waiting_call = *waiting_call;
                 let start = slot * limits::SLOT_BYTES;
                 // There are no pieces if the slot contains only space preallocated by fallocate.
                 // The leader then merges the preallocated extents.

@@ -219,9 +219,7 @@ impl Calls {
                 self.data.register_call(cluster, caller, Work::Request);
             }
             SplitStep::Read(offset) => {
-                let mut read = Box::new(Read::whole_chunk(ino, offset));
-                read.query_extents(cluster, caller.id, None);
-                self.data.register_call(cluster, caller, Work::Read(read));
+                self.data.read_current(cluster, caller, Read::whole_chunk(ino, offset));
             }
             SplitStep::Write(condition, pieces) => {
                 let purpose = WritePurpose::Rewrite { condition, kill_privileges: false };

@@ -133,9 +133,7 @@ impl DataPath {
         }
         let Some(slot) = self.writeback.begin_fill(cluster, ino) else { return false };
         let id = cluster.io.next_id();
-        let mut read = Box::new(Read::whole_slot(ino, slot));
-        read.query_extents(cluster, id, None);
-        self.register_call(cluster, Caller::internal(id), Work::Read(read));
+        self.read_current(cluster, Caller::internal(id), Read::whole_slot(ino, slot));
         true
     }
 
@@ -159,14 +157,8 @@ impl DataPath {
         };
         let inline_max = self.within_budget(cluster, inline_max);
         let pieces = plan_segments(&commit.segments, total <= inline_max);
-        let id = cluster.io.next_id();
-        self.write(
-            cluster,
-            Caller::internal(id),
-            ino,
-            WritePurpose::Writeback(commit.options),
-            pieces,
-        )
+        let caller = Caller::internal(cluster.io.next_id());
+        self.write(cluster, caller, ino, WritePurpose::Writeback(commit.options), pieces)
     }
 
     /// Lowers a limit on inline data while the leader is congested, provided that chunks fit.
@@ -351,10 +343,7 @@ impl DataPath {
             commits.iter_mut().for_each(|commit| commit.after_step = step);
         }
         if returns_right {
-            cluster
-                .cache
-                .delegations
-                .update_write_state(ino, |state| state.is_return_in_commit = true);
+            cluster.update_write_state(ino, |state| state.is_return_in_commit = true);
         }
         let Op::Write { patches, .. } = &op else { return Some(op) };
         let condition = self.merges.condition(id, patches);
@@ -462,10 +451,7 @@ impl DataPath {
                 // A refused commit did not return the delegation. Clear the flag so that other
                 // calls on the file need not wait through the retries.
                 if matches!(purpose, WritePurpose::Writeback(_)) && !write.returned {
-                    cluster
-                        .cache
-                        .delegations
-                        .update_write_state(ino, |state| state.is_return_in_commit = false);
+                    cluster.update_write_state(ino, |state| state.is_return_in_commit = false);
                 }
                 return self.on_write_step(cluster, id, step);
             }
