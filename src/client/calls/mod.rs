@@ -48,7 +48,7 @@ use self::range::RangeWork;
 use self::read::extents::ExtentMap;
 use self::read::prefetch::{prefetch_listings, prefetch_xattrs};
 use self::table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
-use self::write::machine::WritePurpose;
+use self::write::machine::{Failure, WritePurpose};
 use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
@@ -615,7 +615,7 @@ impl Calls {
                 return self.on_slots_read(cluster, &read.map, result);
             }
             Work::Read(_) | Work::Request if self.data.rewrites.file_of(id).is_some() => {
-                return self.on_rewrite_result(cluster, id, result);
+                return self.on_rewrite_result(cluster, id, result.map_err(Failure::Other));
             }
             // This internal read fetched a file's existing data, to fill the gaps between short
             // dirty ranges before writeback.

@@ -7,7 +7,7 @@ use dfs_proto::wire::namespace::{Patch, Source};
 
 use super::Calls;
 use super::read::machine::Read;
-use super::write::machine::WritePurpose;
+use super::write::machine::{Reorganize, WritePurpose};
 use super::write::patches::{Content, Piece};
 use super::write::stream_queue::StreamPiece;
 use crate::cluster::Cluster;
@@ -73,7 +73,7 @@ impl Calls {
                 let id = caller.id;
                 let finished = self.data.write(cluster, caller, ino, purpose, pieces);
                 if let Some(write) = self.data.table.write_mut(id) {
-                    write.keeps_layout = true;
+                    write.reorganize = Reorganize::Never;
                 }
                 self.finish_if_done(cluster, finished);
             }

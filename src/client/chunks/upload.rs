@@ -91,6 +91,16 @@ struct Attempt {
     hash_only: bool,
 }
 
+/// How an upload ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Stored,
+    /// The remaining nodes have answered `Full`. They may still take the chunk if the leader admits
+    /// its commit.
+    NeedsGrant,
+    Failed(Status),
+}
+
 /// The upload of one chunk.
 struct Upload {
     call: CallId,
@@ -234,7 +244,7 @@ impl Uploads {
             let upload = self.in_progress.get_mut(&id).expect("`remove` also dequeues");
             upload.deadline = upload.deadline.max(self.progress_at + io.config.op_timeout);
             if io.now >= upload.deadline {
-                self.finish(io, loads, id, Err(Status::Unavailable));
+                self.finish(io, loads, id, Outcome::Failed(Status::Unavailable));
                 continue;
             }
             upload.started = true;
@@ -309,7 +319,7 @@ impl Uploads {
         loads.remove(io.now, attempt.sent);
         if let Err(status @ Status::RoleTooLow) = result {
             // The client has one key for all nodes, so the others would refuse the chunk, too.
-            return self.end(io, loads, id, Err(status));
+            return self.end(io, loads, id, Outcome::Failed(status));
         }
         self.advance(io, loads, id);
     }
@@ -339,7 +349,7 @@ impl Uploads {
         let Some(map) = &io.map else {
             // The client has not found its cluster yet. `on_map` continues the upload.
             if io.now >= upload.deadline {
-                return self.end(io, loads, id, Err(Status::Unavailable));
+                return self.end(io, loads, id, Outcome::Failed(Status::Unavailable));
             }
             return io.arm(upload.deadline, Timer::Upload(id));
         };
@@ -352,11 +362,11 @@ impl Uploads {
             if io.now < until {
                 return io.arm(until, Timer::Upload(id));
             }
-            return self.end(io, loads, id, Err(Status::NoSpace));
+            return self.end(io, loads, id, Outcome::Failed(Status::NoSpace));
         }
         let valid = upload.count_replicas(map, needed);
         if valid >= needed {
-            return self.end(io, loads, id, Ok(()));
+            return self.end(io, loads, id, Outcome::Stored);
         }
         let has_required = upload.count_replicas(map, required) >= required;
         // Requests to unresponsive nodes do not count, so they get hedged.
@@ -407,15 +417,15 @@ impl Uploads {
         let any_full = !upload.full.is_empty();
         let is_full = upload.pending.is_empty() && any_full && !upload.any_failed;
         if has_required && (is_full || io.now >= upload.deadline) {
-            return self.end(io, loads, id, Ok(()));
+            return self.end(io, loads, id, Outcome::Stored);
         }
         if is_full && may_ask_leader {
-            return self.end(io, loads, id, Err(Status::Full));
+            return self.end(io, loads, id, Outcome::NeedsGrant);
         }
         if io.now >= upload.deadline {
             let full = any_full && upload.pending.is_empty();
             let status = if full { Status::NoSpace } else { Status::Unavailable };
-            return self.end(io, loads, id, Err(status));
+            return self.end(io, loads, id, Outcome::Failed(status));
         }
         if upload.pending.is_empty() && io.now >= upload.retry_at {
             // Deleted files count as free shortly before their chunks are removed, so fail with
@@ -429,7 +439,7 @@ impl Uploads {
             };
             let full_until = outage_until.max(full_since + limits::FULL_WAIT_MAX);
             if any_full && !upload.any_failed && io.now >= full_until {
-                return self.end(io, loads, id, Err(Status::NoSpace));
+                return self.end(io, loads, id, Outcome::Failed(Status::NoSpace));
             }
             // Every node was tried. Start a new round after a backoff delay.
             upload.tried.clear();
@@ -480,30 +490,18 @@ impl Uploads {
     }
 
     /// Ends an upload with a result, and starts queued ones in its place.
-    fn end(
-        &mut self,
-        io: &mut Io,
-        loads: &mut NodeLoads,
-        id: TransferId,
-        result: Result<(), Status>,
-    ) {
-        if result != Err(Status::Unavailable) {
+    fn end(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId, outcome: Outcome) {
+        if outcome != Outcome::Failed(Status::Unavailable) {
             self.progress_at = io.now;
         }
-        self.finish(io, loads, id, result);
+        self.finish(io, loads, id, outcome);
         self.start_queued(io, loads);
     }
 
     /// Removes an upload and queues its result.
-    fn finish(
-        &mut self,
-        io: &mut Io,
-        loads: &mut NodeLoads,
-        id: TransferId,
-        result: Result<(), Status>,
-    ) {
+    fn finish(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId, outcome: Outcome) {
         let Some(upload) = self.remove(io, loads, id) else { return };
-        if result.is_ok() {
+        if outcome == Outcome::Stored {
             self.recent.insert(upload.hash, upload.receipts.iter().copied().collect());
             let is_late = io.now.since(upload.started_at) > io.round_trip + LATENCY_TARGET;
             let cut = match upload.rounds == 0 && is_late {
@@ -524,9 +522,10 @@ impl Uploads {
         };
         let call = upload.call;
         let hash = upload.hash;
-        let (result, incomplete) = match result {
-            Err(Status::Full) => (Err(Status::NoSpace), Some(claim)),
-            result => (result.map(|()| claim), None),
+        let (result, incomplete) = match outcome {
+            Outcome::Stored => (Ok(claim), None),
+            Outcome::NeedsGrant => (Err(Status::NoSpace), Some(claim)),
+            Outcome::Failed(status) => (Err(status), None),
         };
         self.finished.push_back(Uploaded { call, hash, result, incomplete });
     }

@@ -18,6 +18,7 @@ use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::namespace::{Extent, Query, QueryReply, Source, WriteAt};
 
 use super::plan::plan_runs;
+use crate::calls::write::machine::Failure;
 use crate::calls::write::patches::Piece;
 use crate::interface::Reply;
 
@@ -33,8 +34,8 @@ pub(super) enum SplitStep {
     Read(u64),
     Write(WriteCondition, Vec<Piece>),
     /// The rewrite has failed with `Conflict` if a chunk has been replaced, by whichever client,
-    /// and with `Full` if none could be.
-    Done(Status),
+    /// and with `NeedsSmallerScope` if none could be.
+    Done(Failure),
 }
 
 /// The search for a chunk's extents.
@@ -78,16 +79,16 @@ impl Splits {
         }
     }
 
-    pub(super) fn on_result(&mut self, result: Result<Reply, Status>) -> SplitStep {
+    pub(super) fn on_result(&mut self, result: Result<Reply, Failure>) -> SplitStep {
         let search = self.current.as_ref().expect("a split is running");
         match result {
             Ok(Reply::Query(QueryReply::ChunkExtents(Needs(page)))) => self.on_page(page),
             Ok(Reply::Bytes(chunk)) if ChunkHash::of(&chunk) == search.hash => {
                 plan_split(&search.extents, &chunk, &self.slots).unwrap_or_else(|| self.stop())
             }
-            Ok(_) | Err(Status::Conflict) => self.on_changed(),
-            Err(Status::Full | Status::Unavailable) => self.stop(),
-            Err(status) => SplitStep::Done(status),
+            Ok(_) | Err(Failure::Other(Status::Conflict)) => self.on_changed(),
+            Err(Failure::NeedsSmallerScope | Failure::Other(Status::Unavailable)) => self.stop(),
+            Err(failure) => SplitStep::Done(failure),
         }
     }
 
@@ -129,7 +130,8 @@ impl Splits {
     }
 
     fn stop(&self) -> SplitStep {
-        SplitStep::Done(if self.has_changed { Status::Conflict } else { Status::Full })
+        let conflict = Failure::Other(Status::Conflict);
+        SplitStep::Done(if self.has_changed { conflict } else { Failure::NeedsSmallerScope })
     }
 }
 

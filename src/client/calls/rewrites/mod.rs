@@ -35,7 +35,7 @@ use super::data_path::{DataPath, Finished};
 use super::read::extents::ExtentMap;
 use super::read::machine::Read;
 use super::table::Work;
-use super::write::machine::{Write, WritePurpose};
+use super::write::machine::{Failure, Write, WritePurpose};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Reply;
@@ -62,7 +62,11 @@ impl DataPath {
             return Some((call, Err(status)));
         }
         let write = self.table.write_mut(call)?;
-        let Some(original) = write.take_for_rewrite(status, &mut cluster.requests.session) else {
+        let original = match write.failure(status) {
+            Failure::NeedsRewrite => write.take_for_rewrite(&mut cluster.requests.session),
+            _ => None,
+        };
+        let Some(original) = original else {
             if status == Status::NoSpace
                 && matches!(write.purpose, WritePurpose::WriteThrough { .. })
             {
@@ -194,7 +198,7 @@ impl Calls {
             }
             Err(_) => {}
         }
-        self.on_rewrite_result(cluster, call, result);
+        self.on_rewrite_result(cluster, call, result.map_err(|status| write.failure(status)));
     }
 
     /// Handles the result of any step after the slots were read, and starts the next.
@@ -202,13 +206,13 @@ impl Calls {
         &mut self,
         cluster: &mut Cluster,
         call: CallId,
-        result: Result<Reply, Status>,
+        result: Result<Reply, Failure>,
     ) {
         let Some(ino) = self.data.rewrites.file_of(call) else { return };
         let rewrite = self.data.rewrites.running.get_mut(&ino).expect("it was just found");
         let step = match result {
             _ if rewrite.splits.is_running() => rewrite.splits.on_result(result),
-            Err(Status::Full) => rewrite.splits.next_chunk(),
+            Err(Failure::NeedsSplit) => rewrite.splits.next_chunk(),
             _ => return self.end_rewrite(cluster, ino, result),
         };
         rewrite.call = cluster.io.next_id();
@@ -226,11 +230,11 @@ impl Calls {
                 let finished = self.data.write(cluster, caller, ino, purpose, pieces);
                 self.finish_if_done(cluster, finished);
             }
-            SplitStep::Done(status) => self.end_rewrite(cluster, ino, Err(status)),
+            SplitStep::Done(failure) => self.end_rewrite(cluster, ino, Err(failure)),
         }
     }
 
-    fn end_rewrite(&mut self, cluster: &mut Cluster, ino: InodeId, result: Result<Reply, Status>) {
+    fn end_rewrite(&mut self, cluster: &mut Cluster, ino: InodeId, result: Result<Reply, Failure>) {
         let rewrites = &mut self.data.rewrites;
         let Some(Rewrite { mut members, splits, .. }) = rewrites.running.remove(&ino) else {
             return;
@@ -238,6 +242,7 @@ impl Calls {
         if splits.has_changed() {
             members.iter_mut().for_each(|member| member.original.scope = Scope::WholeChunks);
         }
+        let can_narrow = members.iter().all(|member| member.original.scope < Scope::Alone);
         let may_succeed = match result {
             Ok(Reply::Op(OpReply::Written { attributes, .. })) => {
                 for mut member in members {
@@ -254,19 +259,24 @@ impl Calls {
                 }
                 return self.continue_rewrites(cluster);
             }
-            Err(Status::Full) if members.iter().all(|it| it.original.scope < Scope::Alone) => {
+            Err(Failure::NeedsSmallerScope) if can_narrow => {
                 for Member { original, .. } in &mut members {
                     let is_narrow = original.scope == Scope::Overwritten;
                     original.scope = if is_narrow { Scope::Alone } else { Scope::Overwritten };
                 }
                 true
             }
-            Err(Status::Conflict | Status::MissingReceipts) => true,
-            Err(Status::Full | Status::NoSpace | Status::QuotaExceeded | Status::Damaged) => false,
+            Err(Failure::NeedsSmallerScope) => false,
+            Err(Failure::Other(Status::Conflict | Status::MissingReceipts)) => true,
+            Err(Failure::Other(Status::NoSpace | Status::QuotaExceeded | Status::Damaged)) => false,
             // The commit may have been applied, so its writes must not be repeated. The file's
             // other writes would time out one after the other.
             _ => {
-                let status = result.err().unwrap_or(Status::Malformed);
+                let status = if let Err(Failure::Other(status)) = result {
+                    status
+                } else {
+                    Status::Malformed
+                };
                 members.extend(rewrites.take_waiting(|member| member.ino == ino));
                 members.iter().for_each(|member| self.finish(cluster, member.call, Err(status)));
                 return self.continue_rewrites(cluster);

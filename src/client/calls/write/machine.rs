@@ -17,7 +17,7 @@ use dfs_proto::wire::namespace::{
 
 use super::hashing::HashQueue;
 use super::held_queue::Group;
-use super::patches::{Content, Piece, WritePart, extend_parts};
+use super::patches::{CommitState, Content, Piece, WritePart, extend_parts};
 use crate::calls::compaction::planner::CompactionPlanner;
 use crate::calls::rewrites::plan::{REWRITE_SLOTS_MAX, Scope};
 use crate::chunks::{NewChunk, Uploaded};
@@ -61,6 +61,20 @@ pub(crate) enum WriteStep {
     Fail(Status),
 }
 
+/// Why a write has failed. `Status::Full` has a different meaning for each kind of commit, whether
+/// the leader sends it or the client foresees it. In reply to an upload, it means that one node is
+/// full; [`crate::chunks`] handles that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// An overwrite does not fit beside the old data.
+    NeedsRewrite,
+    /// A rewrite does not free enough, perhaps because other slots use its chunks.
+    NeedsSplit,
+    /// Those chunks cannot be split, so the rewrite must replace fewer; see [`Scope`].
+    NeedsSmallerScope,
+    Other(Status),
+}
+
 /// How much to redo after a refused commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
@@ -86,7 +100,7 @@ pub(crate) struct Committed {
 }
 
 /// What is needed to start a write-through again.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Original {
     pub(crate) at: WriteAt,
     pub(crate) bytes: Bytes,
@@ -96,6 +110,17 @@ pub(crate) struct Original {
     /// Number of rewrites that have failed.
     pub(crate) failures: u32,
     pub(crate) scope: Scope,
+}
+
+/// How this client may reorganize the slots that a write changes.
+#[derive(Debug)]
+pub(crate) enum Reorganize {
+    /// The extents stay as they are written.
+    Never,
+    /// It may compact them after the commit.
+    Compact,
+    /// If the cluster is full, the write may also turn into a [rewrite](crate::calls::rewrites).
+    CompactOrRewrite(Original),
 }
 
 /// A write in progress.
@@ -110,8 +135,7 @@ pub(crate) struct Write {
     parts: VecDeque<WritePart>,
     retry: Retry,
     pub(crate) retries: u32,
-    /// Set if the write can turn into a [rewrite](crate::calls::rewrites).
-    pub(crate) original: Option<Original>,
+    pub(crate) reorganize: Reorganize,
     /// Whether an upload has failed for lack of space, even with a grant.
     pub(crate) found_nodes_full: bool,
     /// The offset of the first patch.
@@ -120,8 +144,6 @@ pub(crate) struct Write {
     pub(crate) bytes_counted: usize,
     /// Whether a commit returned the write delegation, or may have.
     pub(crate) returned: bool,
-    /// Whether the written extents are exempt from compaction by this client.
-    pub(crate) keeps_layout: bool,
     /// Whether a compaction that this write waited for ran out of space.
     no_space_to_compact: bool,
     /// Slots to compact before the next attempt, after the one that is being compacted.
@@ -145,12 +167,14 @@ impl Write {
             parts: VecDeque::new(),
             retry: Retry::Commit,
             retries: 0,
-            original: None,
+            reorganize: match purpose {
+                WritePurpose::Rewrite { .. } => Reorganize::Never,
+                _ => Reorganize::Compact,
+            },
             found_nodes_full: false,
             offset: None,
             bytes_counted: 0,
             returned: false,
-            keeps_layout: matches!(purpose, WritePurpose::Rewrite { .. }),
             no_space_to_compact: false,
             slots_to_compact: Vec::new(),
             failed: None,
@@ -160,19 +184,31 @@ impl Write {
 
     /// Whether the leader should ask for a rewrite instead of using its last headroom.
     pub(crate) fn can_rewrite(&self) -> bool {
-        self.original.as_ref().is_some_and(|original| original.failures == 0)
+        matches!(self.reorganize, Reorganize::CompactOrRewrite(Original { failures: 0, .. }))
     }
 
-    /// Abandons the remaining commits if a rewrite may overcome this failure. The write is then
-    /// idle until it is finished or gets new pieces.
-    pub(crate) fn take_for_rewrite(
-        &mut self,
-        failure: Status,
-        session: &mut Session,
-    ) -> Option<Original> {
+    /// Translates the status with which this write has failed.
+    pub(crate) fn failure(&self, status: Status) -> Failure {
+        // The leader would have answered `Full` if a rewrite could help.
         let is_growth = self.can_rewrite() && !self.found_nodes_full && !self.no_space_to_compact;
-        let may_help = failure == Status::Full || failure == Status::NoSpace && !is_growth;
-        let original = self.original.take_if(|_| may_help)?;
+        match (status, self.purpose) {
+            (Status::Full, WritePurpose::Rewrite { condition, .. }) => match condition {
+                WriteCondition::Split(_) => Failure::NeedsSmallerScope,
+                _ => Failure::NeedsSplit,
+            },
+            (Status::Full, _) => Failure::NeedsRewrite,
+            (Status::NoSpace, WritePurpose::WriteThrough { .. }) if !is_growth => {
+                Failure::NeedsRewrite
+            }
+            _ => Failure::Other(status),
+        }
+    }
+
+    /// Abandons the remaining commits if the write may turn into a rewrite. It is then idle until
+    /// it is finished or gets new pieces.
+    pub(crate) fn take_for_rewrite(&mut self, session: &mut Session) -> Option<Original> {
+        let Reorganize::CompactOrRewrite(original) = &self.reorganize else { return None };
+        let original = original.clone();
         self.uploads().for_each(|upload| session.close_upload(upload));
         let offset = if let WriteAt::Offset(at) = original.at { Some(at) } else { self.offset };
         *self = Write {
@@ -231,7 +267,7 @@ impl Write {
             && self.failed.is_none()
             && self.parts.len() == 1
             && self.parts.iter().all(|part| {
-                !part.was_sent
+                part.state == CommitState::Unsent
                     && part.chunks.len() < limits::WRITE_CHUNKS_MAX
                     && part.patches.len() < limits::WRITE_PATCHES_MAX
             })
@@ -239,14 +275,17 @@ impl Write {
 
     /// Whether all that is left is the first attempt of one commit, which needs no grant.
     pub(super) fn can_share_commit(&self) -> bool {
-        let is_plain =
-            |part: &WritePart| !part.was_sent && part.chunks.iter().all(|it| !it.needs_grant);
+        let is_plain = |part: &WritePart| {
+            part.state == CommitState::Unsent && part.chunks.iter().all(|it| !it.needs_grant)
+        };
         self.is_ready() && self.is_last_part() && self.parts.iter().all(is_plain)
     }
 
-    /// Makes the commit ready again, after the request that it shared was refused.
+    /// Makes the commit ready again, after its request was refused.
     pub(super) fn withdraw_commit(&mut self) {
-        self.parts.iter_mut().for_each(|part| part.committing = false);
+        if self.is_committing() {
+            self.parts[0].state = CommitState::Refused;
+        }
     }
 
     pub(crate) fn is_complete(&self) -> bool {
@@ -284,14 +323,13 @@ impl Write {
 
     /// Whether a commit is in flight.
     pub(crate) fn is_committing(&self) -> bool {
-        self.parts.front().is_some_and(|part| part.committing)
+        self.parts.front().is_some_and(|part| part.state == CommitState::InFlight)
     }
 
     /// Whether the next commit can be sent, because all its uploads are acknowledged.
     pub(crate) fn is_ready(&self) -> bool {
-        self.parts.front().is_some_and(|part| {
-            !part.committing && part.chunks.iter().all(|chunk| chunk.claim.is_some())
-        })
+        let is_uploaded = |part: &WritePart| part.chunks.iter().all(|chunk| chunk.claim.is_some());
+        !self.is_committing() && self.parts.front().is_some_and(is_uploaded)
     }
 
     /// Whether the next commit may be pipelined behind the journal batch that it depends on. In two
@@ -320,7 +358,7 @@ impl Write {
     pub(crate) fn next_commit(&mut self, returns_right: bool) -> Option<Op> {
         let op = self.peek_commit(returns_right)?;
         let part = self.parts.front_mut()?;
-        (part.committing, part.was_sent) = (true, true);
+        part.state = CommitState::InFlight;
         part.returns_right = returns_right;
         Some(op)
     }
@@ -370,7 +408,7 @@ impl Write {
             session.close_upload(chunk.upload_id);
         }
         (self.retries, self.retry, self.throttled_since) = (0, Retry::Commit, None);
-        if let Some(original) = &mut self.original {
+        if let Reorganize::CompactOrRewrite(original) = &mut self.reorganize {
             original.committed += part.patches.iter().map(|it| it.length as usize).sum::<usize>();
         }
         // Success supersedes the uncertain outcomes of earlier attempts.
@@ -416,8 +454,8 @@ impl Write {
         planner: &mut CompactionPlanner,
         session: &mut Session,
     ) -> WriteStep {
+        self.withdraw_commit();
         let Some(part) = self.parts.front_mut() else { return WriteStep::Fail(status) };
-        part.committing = false;
         // After these three errors, the commit may have been applied and so have returned the
         // delegation. Any other error guarantees that the commit was not applied.
         self.returned |= part.returns_right
@@ -447,12 +485,13 @@ impl Write {
             };
             return WriteStep::Fail(if no_space { Status::NoSpace } else { status });
         }
+        let may_rewrite = matches!(self.reorganize, Reorganize::CompactOrRewrite(_));
         let has_inline = part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_)));
         match status {
             Status::MissingReceipts if part.chunks.iter().any(|chunk| chunk.needs_grant) => {
                 let bytes: u64 = part.chunks.iter().map(|chunk| chunk.bytes.len() as u64).sum();
                 // Full nodes cannot hold a large overwrite beside the old data.
-                if bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES && self.original.is_some() {
+                if bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES && may_rewrite {
                     return WriteStep::Fail(Status::Full);
                 }
                 self.retry = Retry::MissingReplicas;
@@ -485,7 +524,7 @@ impl Write {
                 WriteStep::Store(inline_to_chunks(part, session))
             }
             // One rewrite serves all writes that wait for the slot, and they drop their uploads.
-            Status::Busy if self.original.is_some() && planner.are_nodes_full(now) => {
+            Status::Busy if may_rewrite && planner.are_nodes_full(now) => {
                 WriteStep::Fail(Status::Full)
             }
             Status::Busy => {

@@ -30,7 +30,7 @@ use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
-use self::machine::{Original, Write, WritePurpose, WriteStep, with_condition};
+use self::machine::{Original, Reorganize, Write, WritePurpose, WriteStep, with_condition};
 use self::patches::{Piece, plan, plan_segments};
 use self::stream_queue::Stage;
 use super::data_path::{DataPath, Finished};
@@ -96,7 +96,9 @@ impl DataPath {
             if can_rewrite { self.within_budget(cluster, inline_max) } else { inline_max };
         let mut write = Write::new(ino, WritePurpose::WriteThrough { kill_privileges });
         write.bytes_counted = length;
-        write.original = can_rewrite.then_some(original);
+        if can_rewrite {
+            write.reorganize = Reorganize::CompactOrRewrite(original);
+        }
         self.start_write(cluster, caller, write, plan(at, &bytes, inline_max))
     }
 
@@ -118,7 +120,9 @@ impl DataPath {
         let pieces = avoid_padding(plan(at, &rest, self.planner.inline_max(cluster.now())));
         self.table.get_mut(id)?.deadline = cluster.io.op_deadline();
         let write = self.table.write_mut(id)?;
-        write.original = may_rewrite.then_some(original);
+        if may_rewrite {
+            write.reorganize = Reorganize::CompactOrRewrite(original);
+        }
         let pieces = write.hashing.push(&mut cluster.io.jobs, id, pieces)?;
         self.add_pieces(cluster, id, pieces)
     }
@@ -459,7 +463,7 @@ impl DataPath {
         running.deadline = cluster.io.op_deadline();
         let part = write.on_committed(replied, &mut cluster.requests.session)?;
         if let Some((offset, attributes)) = &part.written
-            && !write.keeps_layout
+            && !matches!(write.reorganize, Reorganize::Never)
         {
             let is_delegated = matches!(purpose, WritePurpose::Writeback(_));
             self.planner.note_version(&mut cluster.io, attributes, is_delegated);

@@ -70,15 +70,22 @@ pub(crate) struct Chunk {
     pub(crate) needs_grant: bool,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CommitState {
+    /// It may still take more patches.
+    #[default]
+    Unsent,
+    InFlight,
+    /// It was refused or has timed out, and may be sent again.
+    Refused,
+}
+
 /// The part of a write that one commit contains.
 #[derive(Debug, Default)]
 pub(crate) struct WritePart {
     pub(crate) patches: Vec<Patch>,
     pub(crate) chunks: Vec<Chunk>,
-    /// Whether the commit is in flight.
-    pub(crate) committing: bool,
-    /// Whether the commit has ever been in flight.
-    pub(crate) was_sent: bool,
+    pub(crate) state: CommitState,
     /// Whether the commit also returns the write delegation.
     pub(crate) returns_right: bool,
 }
@@ -137,8 +144,8 @@ pub(crate) fn extend_parts(
     patches_max: usize,
     session: &mut Session,
 ) {
-    let last =
-        if parts.back().is_some_and(|last| !last.was_sent) { parts.pop_back() } else { None };
+    let is_open = parts.back().is_some_and(|last| last.state == CommitState::Unsent);
+    let last = if is_open { parts.pop_back() } else { None };
     let mut part = last.unwrap_or_default();
     let mut pack = Pack::default();
     let mut inline_bytes = 0;
