@@ -4,7 +4,12 @@
 //! Chunks are immutable, so other overwrites take space too, as does filling preallocated space in
 //! small pieces. That growth is *temporary*, because rewriting the slot undoes it. It may use the
 //! overwrite headroom. Once half of that is in use, the client gets `Full` and rewrites the slot
-//! together with its change, which takes no space.
+//! together with its change, which takes no space; see `src/client/calls/rewrites/`.
+//!
+//! [`Namespace::admit`] accepts a change that fits into the free space or adds no data, such as
+//! that rewrite. Any other gets an [`Allowance`], by its [`Purpose`] and [`Growth`]; the test below
+//! has the whole table. Old logs replay through these rules, so changing a result needs a new
+//! protocol level.
 
 use std::collections::BTreeMap;
 
@@ -27,12 +32,76 @@ pub(super) const SEARCH_VISITS_MAX: usize = 16 * limits::COMMAND_VISITS_MAX;
 /// Rewrites may exceed the capacity by 1/32, which is half of what nodes keep for granted uploads.
 const OVERCOMMIT_SHARE: u64 = 32;
 
+/// Whether the space that a change takes will return.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Growth {
+    /// Rewriting the slot undoes it.
     Temporary,
+    /// Temporary, and within space that `fallocate` has promised.
+    FillsPreallocated,
+    /// Holes within pages count as allocated, but filling them takes space for good.
+    FillsHoles,
     Permanent,
     /// The search for a chunk's references took too long. A client that splits it will find out.
     Unknown,
+}
+
+/// What a change needs space for. The first that applies.
+#[derive(Clone, Copy)]
+enum Adds {
+    Chunks,
+    Preallocation,
+    /// Extents and inline data.
+    Metadata,
+}
+
+/// How much space a change may take. Each includes the previous ones, unless a restore is running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Allowance {
+    /// What new files may use.
+    Free,
+    /// Half of the overwrite headroom. The rest is for clients that have no other way.
+    HalfHeadroom,
+    Headroom,
+    /// More than the capacity, because a chunk that is split in several steps is freed by the last.
+    Overdraft,
+    /// Unlimited here, because metadata and inline data have limits of their own.
+    MetadataOnly,
+    /// Unlimited, because the space was promised by `fallocate` or by a session's reservation.
+    Promised,
+}
+
+impl Allowance {
+    /// No two arms overlap, so their order does not matter.
+    fn of(purpose: Purpose, growth: Growth, adds: Adds) -> Self {
+        use Growth::{FillsHoles, FillsPreallocated, Permanent, Temporary, Unknown};
+        use Purpose::{Compaction, FirstAttempt, Other, Rewrite, Split, Write};
+        match (purpose, growth) {
+            (_, Permanent | Unknown) | (Rewrite, FillsHoles) => Self::Free,
+            (FirstAttempt, Temporary | FillsPreallocated | FillsHoles) => Self::HalfHeadroom,
+            (Rewrite, Temporary | FillsPreallocated) => Self::Overdraft,
+            (Split, Temporary | FillsPreallocated | FillsHoles) => Self::Overdraft,
+            (Write | Compaction | Other, FillsPreallocated) => Self::Promised,
+            (Write, FillsHoles) => Self::Headroom,
+            (Write, Temporary) => match adds {
+                Adds::Chunks => Self::Headroom,
+                Adds::Preallocation | Adds::Metadata => Self::MetadataOnly,
+            },
+            (Compaction | Other, Temporary | FillsHoles) => match adds {
+                Adds::Chunks | Adds::Preallocation => Self::Headroom,
+                Adds::Metadata => Self::MetadataOnly,
+            },
+        }
+    }
+}
+
+/// The error for a change that exceeds its allowance. `Full` tells the client to try another way.
+fn refusal(purpose: Purpose, growth: Growth) -> Status {
+    match purpose {
+        Purpose::FirstAttempt if growth != Growth::Permanent => Status::Full,
+        Purpose::Rewrite | Purpose::Split => Status::Full,
+        _ => Status::NoSpace,
+    }
 }
 
 /// How some slots use a chunk.
@@ -77,36 +146,36 @@ impl Namespace {
         if records_fit && (!adds_data || is_neutral || growth <= self.spare_for_new()) {
             return Ok(growth);
         }
-        // A mapping writes whole pages, and those at the ends may have older data.
-        let is_fill =
-            change.unreserved > 0 && cost.claimed_bytes < change.unreserved + 2 * PAGE_BYTES;
-        let kind = if is_fill { Growth::Temporary } else { self.classify(plan, change, cost) };
-        // Holes within pages count as allocated, but filling them takes space for good.
-        let fills_holes = !is_fill && self.fills_holes(plan);
-        let available = match plan.purpose {
-            Purpose::FirstAttempt => {
+        let kind = match self.classify(plan, change, cost) {
+            Growth::Temporary if self.fills_holes(plan) => Growth::FillsHoles,
+            kind => kind,
+        };
+        let adds = match cost.claimed_bytes {
+            0 if change.adds_reservation => Adds::Preallocation,
+            0 => Adds::Metadata,
+            _ => Adds::Chunks,
+        };
+        let fits = growth <= self.allowed_bytes(Allowance::of(plan.purpose, kind, adds));
+        if records_fit && fits { Ok(growth) } else { Err(refusal(plan.purpose, kind)) }
+    }
+
+    fn allowed_bytes(&self, allowance: Allowance) -> u64 {
+        match allowance {
+            Allowance::Free => self.spare_for_new(),
+            Allowance::HalfHeadroom => {
                 self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
             }
-            Purpose::Rewrite if fills_holes => 0,
-            Purpose::Write if fills_holes => self.spare(),
-            // A chunk that is split in several steps is freed by the last.
-            _ if is_rewrite => self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE),
-            // The client has no other way. Inline data has its own limit, and so do the extents
-            // that fill a slot.
-            Purpose::Write if cost.claimed_bytes == 0 => u64::MAX,
-            _ if is_fill => u64::MAX,
-            _ if cost.claimed_bytes == 0 && !change.adds_reservation => u64::MAX,
-            _ => self.spare(),
-        };
-        match plan.purpose {
-            _ if kind == Growth::Temporary && records_fit && growth <= available => Ok(growth),
-            Purpose::FirstAttempt if kind != Growth::Permanent => Err(Status::Full),
-            _ if is_rewrite => Err(Status::Full),
-            _ => Err(Status::NoSpace),
+            Allowance::Headroom => self.spare(),
+            Allowance::Overdraft => self.spare_with_overdraft(self.capacity() / OVERCOMMIT_SHARE),
+            Allowance::MetadataOnly | Allowance::Promised => u64::MAX,
         }
     }
 
     fn classify(&self, plan: &Plan, change: ChargeChange, cost: Cost) -> Growth {
+        // A mapping writes whole pages, and those at the ends may have older data.
+        if change.unreserved > 0 && cost.claimed_bytes < change.unreserved + 2 * PAGE_BYTES {
+            return Growth::FillsPreallocated;
+        }
         let extends_file = self.file(plan.ino).is_ok_and(|old| old.size < plan.file.size);
         // fallocate uploads nothing, but ends the saving of compressed chunks.
         let loses_saving = plan.purpose == Purpose::Other && cost.claimed_bytes > 0;
@@ -211,18 +280,18 @@ impl Namespace {
             return Ok(padded.max(cost.record_growth.max(0) as u64));
         }
         let available = if plan.reserved_by_session {
-            u64::MAX
+            self.allowed_bytes(Allowance::Promised)
         } else if plan.waiting_reservation > 0 {
             // The saving returns once the holders have compressed the new chunk.
             cost.freed_saving + self.spare_with_overdraft(plan.waiting_reservation)
         } else if plan.adds_blocks() {
-            self.spare_for_new()
+            self.allowed_bytes(Allowance::Free)
         } else if self.changes_compressed_data(plan) {
-            self.spare().saturating_sub(overwrite_headroom(self.capacity()) / 2)
+            self.allowed_bytes(Allowance::HalfHeadroom)
         } else if cost.claimed_bytes == 0 && !change.adds_reservation {
-            u64::MAX
+            self.allowed_bytes(Allowance::MetadataOnly)
         } else {
-            self.spare()
+            self.allowed_bytes(Allowance::Headroom)
         };
         let fits = growth <= available || Some(growth) <= self.spare_for_restore();
         if (change.adds_bytes || cost.claimed_bytes > 0) && !fits {
@@ -236,5 +305,60 @@ impl Namespace {
         let kept = plan.slots.values().flat_map(Slot::chunks);
         let mut chunks = plan.references.keys().copied().chain(kept);
         self.compression_saving() > 0 && chunks.any(|hash| self.saving_of(&hash) > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Allowance::{Free, HalfHeadroom, Headroom, MetadataOnly, Overdraft, Promised};
+    use super::Purpose::{Compaction, FirstAttempt, Other, Rewrite, Split, Write};
+    use super::*;
+
+    /// The columns of both tables.
+    const GROWTHS: [Growth; 5] = [
+        Growth::Temporary,
+        Growth::FillsPreallocated,
+        Growth::FillsHoles,
+        Growth::Permanent,
+        Growth::Unknown,
+    ];
+
+    #[test]
+    fn allowance_by_purpose_and_growth() {
+        use Adds::{Chunks, Metadata, Preallocation};
+        let anything = &[Chunks, Preallocation, Metadata][..];
+        let table = [
+            (FirstAttempt, anything, [HalfHeadroom, HalfHeadroom, HalfHeadroom, Free, Free]),
+            (Rewrite, anything, [Overdraft, Overdraft, Free, Free, Free]),
+            (Split, anything, [Overdraft, Overdraft, Overdraft, Free, Free]),
+            (Write, &[Chunks], [Headroom, Promised, Headroom, Free, Free]),
+            (Write, &[Preallocation, Metadata], [MetadataOnly, Promised, Headroom, Free, Free]),
+            (Compaction, &[Chunks, Preallocation], [Headroom, Promised, Headroom, Free, Free]),
+            (Compaction, &[Metadata], [MetadataOnly, Promised, MetadataOnly, Free, Free]),
+            (Other, &[Chunks, Preallocation], [Headroom, Promised, Headroom, Free, Free]),
+            (Other, &[Metadata], [MetadataOnly, Promised, MetadataOnly, Free, Free]),
+        ];
+        for (row, (purpose, additions, expected)) in table.into_iter().enumerate() {
+            for adds in additions {
+                let allowances = GROWTHS.map(|growth| Allowance::of(purpose, growth, *adds));
+                assert_eq!(allowances, expected, "row {row}");
+            }
+        }
+    }
+
+    #[test]
+    fn refusal_by_purpose_and_growth() {
+        use Status::{Full, NoSpace};
+        let table = [
+            (FirstAttempt, [Full, Full, Full, NoSpace, Full]),
+            (Rewrite, [Full; 5]),
+            (Split, [Full; 5]),
+            (Write, [NoSpace; 5]),
+            (Compaction, [NoSpace; 5]),
+            (Other, [NoSpace; 5]),
+        ];
+        for (row, (purpose, expected)) in table.into_iter().enumerate() {
+            assert_eq!(GROWTHS.map(|growth| refusal(purpose, growth)), expected, "row {row}");
+        }
     }
 }

@@ -22,6 +22,7 @@ const SLOTS_TOUCHED_MAX: usize = 2 * limits::WRITE_PATCHES_MAX;
 /// The kind of change, which determines how much space it may take in a full cluster.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::namespace) enum Purpose {
+    /// A write whose client cannot rewrite the slots, or has tried that in vain.
     Write,
     /// A write whose client can rewrite the slots instead.
     FirstAttempt,
