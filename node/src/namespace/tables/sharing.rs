@@ -351,6 +351,16 @@ impl Store {
     /// Changes an inode in place, and invalidates the cached images and totals that cover it. Does
     /// nothing if the inode has no record.
     pub fn update_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) {
+        self.invalidate_caches_with(ino);
+        let is_changed = self.change_inode(ino, change);
+        assert!(
+            is_changed || self.backing_ino(ino) == ino,
+            "an inode must be unshared before it changes"
+        );
+    }
+
+    /// Drops the cached images and totals that include the inode.
+    fn invalidate_caches_with(&mut self, ino: InodeId) {
         if !self.images.is_empty()
             && let Some(inode) = self.inodes.get(ino)
         {
@@ -368,11 +378,6 @@ impl Store {
                 directory => self.invalidate_caches(directory),
             }
         }
-        let is_changed = self.change_inode(ino, change);
-        assert!(
-            is_changed || self.backing_ino(ino) == ino,
-            "an inode must be unshared before it changes"
-        );
     }
 
     /// Drops the cached images and totals of the directory and its ancestors.

@@ -146,6 +146,12 @@ impl Store {
     /// Changes an inode in place, without invalidating cached images and totals. Returns whether it
     /// has a record.
     pub fn change_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> bool {
+        let mut change = Some(change);
+        self.change_inode_dyn(ino, &mut |inode| change.take().expect("called once")(inode))
+    }
+
+    /// Not generic, so that the bookkeeping is compiled once instead of for each caller.
+    fn change_inode_dyn(&mut self, ino: InodeId, change: &mut dyn FnMut(&mut Inode)) -> bool {
         let key = Key::Inode(ino);
         let changed = self.inodes.update(ino, |inode| {
             let saved = || Some(Record::Inode(Box::new(inode.clone())));
