@@ -70,10 +70,11 @@ impl QueueWatch {
             let received = self.received.load(SeqCst) - start;
             let writebacks = self.writebacks.load(SeqCst) - writebacks_before;
             if received > *capacity + writebacks.min(BACKGROUND_MAX.into()) {
-                return;
+                return tracing::debug!(received, "more requests have arrived than were queued");
             }
             std::thread::sleep(POLL_INTERVAL);
         }
+        tracing::debug!("the request queue is empty, and its readers are asleep");
     }
 
     /// Checks the stages in the order in which a write passes them. A reader does not sleep between

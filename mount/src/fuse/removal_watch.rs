@@ -69,12 +69,17 @@ impl RemovalWatch {
     /// Blocks until each of the directory's current removals has been reported or is blocked.
     pub fn wait(&self, directory: InodeId) {
         let deadline = Instant::now() + REMOVAL_MARKER_WAIT_MAX;
-        let ids = Vec::from_iter(
+        let mut ids = Vec::from_iter(
             self.state().removals.iter().filter(|(_, it)| it.0 == directory).map(|(id, _)| *id),
         );
-        while ids.iter().any(|id| self.can_proceed(*id)) && Instant::now() < deadline {
+        while ids.iter().any(|id| self.can_proceed(*id)) {
+            if Instant::now() >= deadline {
+                return tracing::debug!(%directory, ?ids, "gave up waiting for dentry removals");
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
+        ids.retain(|id| self.state().removals.contains_key(id));
+        tracing::debug!(%directory, blocked = ?ids, "the dentry removals are done or blocked");
     }
 
     fn can_proceed(&self, id: u64) -> bool {

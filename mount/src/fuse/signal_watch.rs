@@ -86,7 +86,10 @@ fn run(shared: &Weak<Shared>, interrupt: impl Fn(u64)) {
         let threads = shared.waiting.lock().unwrap_or_else(PoisonError::into_inner).clone();
         for (token, thread) in threads {
             match check(thread) {
-                SignalState::Interrupted => interrupt(token),
+                SignalState::Interrupted => {
+                    tracing::debug!(token, thread.id, "a lock waiter is signaled, frozen or gone");
+                    interrupt(token)
+                }
                 SignalState::Waiting { pending } => {
                     let mut waiting = shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
                     waiting.entry(token).and_modify(|thread| thread.process_pending = pending);

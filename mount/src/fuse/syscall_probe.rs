@@ -56,14 +56,17 @@ impl Prober {
 fn poll_for_ofd_lock(mut read: impl FnMut() -> Option<String>) -> bool {
     // The thread may take a moment to block, because the mount process may have preempted it when
     // its request arrived.
-    let line_when_blocked = (0..LOCK_POLLS_MAX).find_map(|_| match read() {
-        Some(line) if line.starts_with("running") => {
-            std::thread::sleep(POLL_INTERVAL);
-            None
+    for _ in 0..LOCK_POLLS_MAX {
+        let line = read().unwrap_or_default();
+        if !line.starts_with("running") {
+            let is_ofd = is_ofd_lock(&line);
+            tracing::debug!(is_ofd, is_visible = !line.is_empty(), "probed a lock's system call");
+            return is_ofd;
         }
-        line => Some(line),
-    });
-    line_when_blocked.flatten().is_some_and(|line| is_ofd_lock(&line))
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    tracing::debug!("gave up waiting for a thread to block; assuming that it wants no OFD lock");
+    false
 }
 
 fn is_ofd_lock(line: &str) -> bool {

@@ -11,6 +11,11 @@
 //! no TTL. So the mount sees a GETATTR first, and holds it if a guarded name has changed; see
 //! `checks.rs`. If that request has the lock itself, it waits until the dentry expires,
 //! which is why dentries have a short TTL.
+//!
+//! [`Names`] owns these records. `KernelCache` feeds it requests, replies and recalls, and it only
+//! queues notifications and events. [`checks`] is part of `Fs`: it holds replies, consults the
+//! records and [`rename_race`], and may query the cluster. Whether a removal is blocked or only
+//! late is for the driver to find out; see `fuse/removal_watch.rs`.
 
 mod aliases;
 pub(super) mod check_state;
