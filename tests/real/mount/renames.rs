@@ -225,7 +225,8 @@ fn calls_succeed_after_remote_renames() {
 }
 
 /// Stops the threads that remove dentries for a while. A signal would stop all threads.
-fn starve_notifiers(mount: &Mount) {
+/// Returns their number.
+fn starve_notifiers(mount: &Mount) -> usize {
     let ptrace = |request, thread: i32| {
         // SAFETY: these requests take no pointers.
         assert_eq!(unsafe { libc::ptrace(request, thread, 0usize, 0usize) }, 0);
@@ -240,10 +241,11 @@ fn starve_notifiers(mount: &Mount) {
         ptrace(libc::PTRACE_INTERRUPT, *thread);
     }
     std::thread::sleep(Duration::from_millis(80));
-    for thread in notifiers {
+    for &thread in &notifiers {
         waitpid(Pid::from_raw(thread), Some(WaitPidFlag::__WALL)).unwrap();
         ptrace(libc::PTRACE_DETACH, thread);
     }
+    notifiers.len()
 }
 
 /// Runs `calls` on mounts in other PID namespaces, of which the second is slow to remove dentries.
@@ -251,10 +253,12 @@ fn with_starved_notifiers(calls: fn(&Mounts)) {
     let mounts = Mounts::new(Mount::blind);
     std::thread::scope(|scope| {
         let calls = scope.spawn(|| calls(&mounts));
+        let mut starved = starve_notifiers(&mounts.mounts[1]);
         while !calls.is_finished() {
-            starve_notifiers(&mounts.mounts[1]);
             std::thread::sleep(Duration::from_millis(10));
+            starved += starve_notifiers(&mounts.mounts[1]);
         }
+        assert!(starved > 0, "no notifier thread was found");
     });
 }
 
