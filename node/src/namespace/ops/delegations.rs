@@ -57,15 +57,17 @@ impl Namespace {
         ino: InodeId,
     ) -> Result<OpReply, Status> {
         let attributes = self.attributes(ino)?;
-        if self.store.writer(ino).is_none()
-            && self.can_delegate_individually(session, ino)
-            && self.unshare_for_delegation(ino, &mut 0)
-// Check again: unsharing (copy-on-write) may activate a quota that a fork inherited.
-&& self.quota_allows_delegation(session, ino)
-        {
-            self.grant_delegation(session, ino);
+        if self.store.writer(ino).is_none() && self.can_delegate_individually(session, ino) {
+            self.unshare_and_grant(session, ino, &mut 0);
         }
         Ok(OpReply::WriteRight { granted: self.store.writer(ino) == Some(session), attributes })
+    }
+
+    fn unshare_and_grant(&mut self, session: SessionId, ino: InodeId, spent: &mut usize) {
+        // Check again: unsharing (copy-on-write) may activate a quota that a fork inherited.
+        if self.unshare_for_delegation(ino, spent) && self.quota_allows_delegation(session, ino) {
+            self.grant_delegation(session, ino);
+        }
     }
 
     /// Grants a write delegation on each inode. Skips an inode if another session holds its
@@ -79,13 +81,8 @@ impl Namespace {
         let mut attributes = Vec::new();
         let mut spent = 0;
         for &ino in inos {
-            if self.store.writer(ino).is_none()
-                && self.can_delegate(session, ino)
-                && self.unshare_for_delegation(ino, &mut spent)
-// Check again: unsharing (copy-on-write) may activate a quota that a fork inherited.
-&& self.quota_allows_delegation(session, ino)
-            {
-                self.grant_delegation(session, ino);
+            if self.store.writer(ino).is_none() && self.can_delegate(session, ino) {
+                self.unshare_and_grant(session, ino, &mut spent);
             }
             outcomes.push(match self.attributes(ino) {
                 Ok(inode_attributes) if self.store.writer(ino) == Some(session) => {

@@ -42,7 +42,6 @@ pub(in crate::namespace) struct NewInode<'a> {
 }
 
 /// How adding or removing an entry changes its directory.
-#[derive(Default)]
 pub(in crate::namespace) struct DirectoryChange {
     pub entries: i64,
     pub subdirectories: i64,
@@ -67,6 +66,25 @@ impl Namespace {
         let entry = self.store.entry(at.parent, at.name.as_bytes()).ok_or(Status::NotFound)?;
         let inode = self.store.inode(entry.ino).expect("an entry refers to an existing inode");
         Ok((entry, inode))
+    }
+
+    fn set_entry(&mut self, at: DirName, entry: Entry) {
+        self.store.put_entry(at.parent, at.name.as_bytes(), Some(entry));
+    }
+
+    /// Removes the entry for `ino` from its directory. The inode keeps its link count.
+    fn clear_entry(&mut self, at: DirName, ino: InodeId, now: Timestamp) {
+        let subdirectories = -i64::from(self.is_directory(ino));
+        self.store.put_entry(at.parent, at.name.as_bytes(), None);
+        self.update_directory(at.parent, DirectoryChange { entries: -1, subdirectories }, now);
+    }
+
+    /// Adds an entry for `ino` to a directory, and charges it to the quota.
+    fn add_name(&mut self, at: DirName, ino: InodeId, now: Timestamp) {
+        let change = DirectoryChange { entries: 1, subdirectories: self.is_directory(ino).into() };
+        let cookie = self.update_directory(at.parent, change, now);
+        self.set_entry(at, Entry { ino, cookie });
+        self.charge_link(at.parent, ino);
     }
 
     /// Updates a directory after its entries changed. Returns the readdir cookie for a new entry.
@@ -156,13 +174,7 @@ impl Namespace {
         };
         self.store.put_inode(ino, inode);
         self.store_inherited(ino, &inherited);
-        let cookie = self.update_directory(
-            at.parent,
-            DirectoryChange { entries: 1, subdirectories: i64::from(is_directory) },
-            now,
-        );
-        self.store.put_entry(at.parent, at.name.as_bytes(), Some(Entry { ino, cookie }));
-        self.charge_link(at.parent, ino);
+        self.add_name(at, ino, now);
         self.maybe_inject_panic(at.name);
         // Read the attributes last: the quota flag depends on where the inode is linked.
         let attributes = self.attributes(ino)?;
@@ -209,13 +221,7 @@ impl Namespace {
             1 => self.store.update_inode(ino, change),
             _ => _ = self.store.change_inode(ino, change),
         }
-        let cookie = self.update_directory(
-            at.parent,
-            DirectoryChange { entries: 1, ..DirectoryChange::default() },
-            now,
-        );
-        self.store.put_entry(at.parent, at.name.as_bytes(), Some(Entry { ino, cookie }));
-        self.charge_link(at.parent, ino);
+        self.add_name(at, ino, now);
         Ok(OpReply::Entry {
             attributes: self.attributes(ino)?,
             created: true,
@@ -255,9 +261,7 @@ impl Namespace {
 
     pub(in crate::namespace) fn remove_entry(&mut self, at: DirName, entry: Entry, now: Timestamp) {
         self.uncharge_link(at.parent, entry.ino);
-        let subdirectories = -i64::from(self.is_directory(entry.ino));
-        self.store.put_entry(at.parent, at.name.as_bytes(), None);
-        self.update_directory(at.parent, DirectoryChange { entries: -1, subdirectories }, now);
+        self.clear_entry(at, entry.ino, now);
         self.remove_link(entry.ino, now);
         self.record_orphan_quota(at.parent, entry.ino);
     }
@@ -373,12 +377,7 @@ impl Namespace {
         let replaced = target.map(|target| target.ino);
         self.transfer_usage(source.ino, replaced, from.parent, to.parent);
         let subdirectories = i64::from(self.is_directory(source.ino));
-        self.store.put_entry(from.parent, from.name.as_bytes(), None);
-        self.update_directory(
-            from.parent,
-            DirectoryChange { entries: -1, subdirectories: -subdirectories },
-            now,
-        );
+        self.clear_entry(from, source.ino, now);
         // If a directory replaces another, the parent loses one link and gains one.
         let replaced = target.is_some();
         let change = DirectoryChange {
@@ -388,11 +387,7 @@ impl Namespace {
         let new_cookie = self.update_directory(to.parent, change, now);
         let moved = (from.parent == to.parent).then_some(source.cookie);
         let cookie = renamed_cookie(target.map(|target| target.cookie), moved, new_cookie);
-        self.store.put_entry(
-            to.parent,
-            to.name.as_bytes(),
-            Some(Entry { ino: source.ino, cookie }),
-        );
+        self.set_entry(to, Entry { ino: source.ino, cookie });
         self.update_moved_inode(source.ino, to.parent, now);
         if let Some(target) = target {
             self.remove_link(target.ino, now);
@@ -416,22 +411,11 @@ impl Namespace {
         } else {
             i64::from(self.is_directory(source.ino)) - i64::from(self.is_directory(target.ino))
         };
-        self.update_directory(
-            from.parent,
-            DirectoryChange { entries: 0, subdirectories: -gain },
-            now,
-        );
-        self.update_directory(to.parent, DirectoryChange { entries: 0, subdirectories: gain }, now);
-        self.store.put_entry(
-            from.parent,
-            from.name.as_bytes(),
-            Some(Entry { ino: target.ino, cookie: source.cookie }),
-        );
-        self.store.put_entry(
-            to.parent,
-            to.name.as_bytes(),
-            Some(Entry { ino: source.ino, cookie: target.cookie }),
-        );
+        for (parent, subdirectories) in [(from.parent, -gain), (to.parent, gain)] {
+            self.update_directory(parent, DirectoryChange { entries: 0, subdirectories }, now);
+        }
+        self.set_entry(from, Entry { ino: target.ino, cookie: source.cookie });
+        self.set_entry(to, Entry { ino: source.ino, cookie: target.cookie });
         self.update_moved_inode(source.ino, to.parent, now);
         self.update_moved_inode(target.ino, from.parent, now);
     }
