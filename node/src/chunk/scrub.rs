@@ -18,7 +18,7 @@ use dfs_proto::wire::message::ScrubStats;
 const CHUNK_COST_BYTES: u64 = 32 << 10;
 
 /// The schedule of one store.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Scrub {
     /// The last chunk hashed.
     pub(super) position: Option<ChunkHash>,
@@ -39,17 +39,6 @@ pub(super) fn cost(chunks: u64, bytes: u64) -> u64 {
 }
 
 impl Scrub {
-    pub(super) fn new() -> Self {
-        Scrub {
-            position: None,
-            due: Time(0),
-            burst_start: Time(0),
-            spent: 0,
-            unpaced: 0,
-            totals: ScrubStats::default(),
-        }
-    }
-
     /// Statistics since the node started.
     pub(super) fn totals(&self) -> ScrubStats {
         self.totals
@@ -154,13 +143,13 @@ mod tests {
 
     #[test]
     fn empty_store_is_never_scrubbed() {
-        assert_eq!(Scrub::new().next(0), Time::NEVER);
+        assert_eq!(Scrub::default().next(0), Time::NEVER);
     }
 
     #[test]
     fn large_store_is_scrubbed_at_rate_limit_in_bursts() {
         // A store so large that a cycle takes much longer than `SCRUB_CYCLE_MIN`.
-        let mut scrub = Scrub::new();
+        let mut scrub = Scrub::default();
         let start = Time(0) + Duration::from_secs(5);
         let store_cost = u64::MAX / 2;
         let mut now = start;
@@ -185,7 +174,7 @@ mod tests {
     #[test]
     fn cycle_visits_every_chunk_on_time() {
         for count in [1, 7, 250] {
-            let mut scrub = Scrub::new();
+            let mut scrub = Scrub::default();
             let start = Time(0) + Duration::from_secs(100);
             let slack = Duration::from_secs(1);
             let (seen, wakes, _) =
@@ -198,7 +187,7 @@ mod tests {
 
     #[test]
     fn no_catch_up_after_process_pause() {
-        let mut scrub = Scrub::new();
+        let mut scrub = Scrub::default();
         let start = Time(0) + Duration::from_secs(100);
         scan(&mut scrub, start, start + Duration::from_secs(10), 100, 1000);
         let before = scrub.totals().chunks;
@@ -210,7 +199,7 @@ mod tests {
 
     #[test]
     fn requested_scrub_is_unpaced() {
-        let mut scrub = Scrub::new();
+        let mut scrub = Scrub::default();
         let start = Time(0) + Duration::from_secs(100);
         scan(&mut scrub, start, start + Duration::from_secs(10), 100, 1000);
         scrub.visit_all_now(100);

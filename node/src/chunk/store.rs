@@ -136,7 +136,7 @@ impl ChunkStore {
             chunks: DenseMap::default(),
             audit: Audit::new(),
             uncommitted: Uncommitted::new(budget),
-            scrub: Scrub::new(),
+            scrub: Scrub::default(),
             lost: BTreeSet::new(),
             usage: Usage { budget, ..Usage::default() },
         }

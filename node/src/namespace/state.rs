@@ -44,7 +44,7 @@ const AHEAD_MAX: Duration = Duration::from_secs(60);
 pub(super) const HEADROOM_SINCE: Level = Level::new(24);
 
 /// The replicated state outside the tables. It is small, and forms one row of a Raft snapshot.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Header {
     /// Index of the last entry applied.
     pub(super) applied: u64,
@@ -213,31 +213,7 @@ impl Namespace {
     /// Creates a namespace with an empty root and no cluster. `limits` must be the same on every
     /// node until a `SetLimits` is applied.
     pub fn new(limits: SpaceLimits) -> Self {
-        let header = Header {
-            applied: 0,
-            time: Timestamp::default(),
-            last_inode: ROOT.0,
-            last_range: 0,
-            limits,
-            map: ClusterMap::default(),
-            ended_sessions: VecDeque::new(),
-            removed_nodes: VecDeque::new(),
-            died_while_leaving: BTreeSet::new(),
-            lineage: VecDeque::new(),
-            last_frozen: Since(0),
-            replicas_max: Since::default(),
-            retired: Since::default(),
-            nominal_capacity: Since(0),
-            shutdown: Since(None),
-            pressure: Since::default(),
-            revoke_delays: Since::default(),
-            reconnecting: Since::default(),
-            saves: Since::default(),
-            last_change: Since(0),
-            save_snapshots: Since::default(),
-            last_access_update: Since(0),
-            partly_freed: Since::default(),
-        };
+        let header = Header { last_inode: ROOT.0, limits, ..Header::default() };
         let mut namespace = Namespace::from_header(header);
         // As on /dev/shm: everybody may create files, and only their owner may remove them.
         let root = Inode::new(NewKind::Directory, ROOT, 0o1777, 0, 0, Timestamp::default());
