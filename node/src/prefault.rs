@@ -35,7 +35,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MESSAGES_IDLE_MAX: usize = 200;
 
 /// Decides when to prefault, and owns the buffers filled so far.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Prefaulter {
     /// Prefaulting never raises the resident size above this.
     limit: u64,
@@ -57,13 +57,9 @@ impl Prefaulter {
     pub fn new(now: Time, memory: u64) -> Self {
         Prefaulter {
             limit: memory - memory / HEADROOM_SHARE,
-            resident_peak: 0,
-            buffers: Vec::new(),
-            is_active: false,
-            used: 0,
-            messages: 0,
             check_at: now + IDLE_CHECK_INTERVAL,
             next: now,
+            ..Prefaulter::default()
         }
     }
 

@@ -19,7 +19,7 @@ use dfs_proto::wire::namespace::{Op, OpReply, Patch, Query, QueryReply, Source, 
 const ITERATION_REPLIES_MAX: usize = 1 << 12;
 
 /// This node's request counters and their recent history.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Activity {
     /// One for each operation, in the order of `Operation::ALL`.
     tallies: Vec<Tally>,
@@ -39,12 +39,8 @@ impl Activity {
     pub fn new(now: Time) -> Self {
         Activity {
             tallies: vec![Tally::default(); Operation::ALL.len()],
-            answered: Vec::new(),
-            written: 0,
-            read: 0,
-            history: VecDeque::new(),
-            totals_before: Sample::default(),
             sample_ends: now + limits::ACTIVITY_SAMPLE_TIME,
+            ..Activity::default()
         }
     }
 

@@ -290,11 +290,7 @@ impl RaftGroup {
         if message.kind == RaftKind::Append && self.is_stuck() {
             return Err(Status::Busy);
         }
-        let kind = message.kind;
-        let term = message.term;
-        let sent = message.sent;
-        let echo = message.echo;
-        let rejected = message.reject;
+        let RaftMessage { kind, term, sent, echo, reject: rejected, .. } = message;
         let relay = message.relay.0.clone();
         self.note_term_leader();
         self.note_leader_halt(&message);

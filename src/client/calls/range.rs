@@ -64,15 +64,12 @@ impl RangeWork {
                 RangeStep::Change(Op::Allocate { ino, range, mode, kill_privileges })
             }
             Call::Copy { from, from_offset, to, to_offset, length, kill_privileges } => {
-                let from_offset = from_offset + done;
-                let to_offset = to_offset + done;
-                let length = length - done;
                 RangeStep::Change(Op::Copy {
                     from,
-                    from_offset,
+                    from_offset: from_offset + done,
                     to,
-                    to_offset,
-                    length,
+                    to_offset: to_offset + done,
+                    length: length - done,
                     kill_privileges,
                 })
             }

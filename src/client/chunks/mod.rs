@@ -99,19 +99,8 @@ impl Chunks {
         budget.min((self.loads.remote_nodes * CONGESTED_PREFETCH_BYTES_PER_NODE).clamp(min, max))
     }
 
-    /// Uploads a chunk with the given number of replicas.
-    pub(crate) fn upload(
-        &mut self,
-        io: &mut Io,
-        call: CallId,
-        chunk: NewChunk,
-        replicas: Replicas,
-    ) {
-        self.upload_all(io, call, vec![chunk], replicas);
-    }
-
     /// Uploads the next chunks of a call.
-    pub(crate) fn upload_all(
+    pub(crate) fn upload(
         &mut self,
         io: &mut Io,
         call: CallId,
@@ -292,7 +281,12 @@ mod tests {
     fn upload_skips_full_node() {
         let mut io = io();
         let mut chunks = Chunks::new(0);
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
+        chunks.upload(
+            &mut io,
+            CALL,
+            vec![new_chunk(Bytes::from_static(b"bytes"))],
+            Replicas::default(),
+        );
         let mut answer = |io: &mut Io, result| {
             let (ticket, waiter) = io.unanswered().remove(0);
             let Waiter::Upload(id) = waiter else { panic!("{waiter:?}") };
@@ -319,7 +313,12 @@ mod tests {
     fn upload_replaces_draining_holder() {
         let mut io = io();
         let mut chunks = Chunks::new(0);
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
+        chunks.upload(
+            &mut io,
+            CALL,
+            vec![new_chunk(Bytes::from_static(b"bytes"))],
+            Replicas::default(),
+        );
         let confirm = |io: &mut Io, chunks: &mut Chunks, node: NodeId| {
             let (ticket, waiter) = io.unanswered().remove(0);
             let Waiter::Upload(id) = waiter else { panic!("{waiter:?}") };
@@ -344,7 +343,12 @@ mod tests {
     fn hedging_is_limited_on_slow_network() {
         let mut io = io_with(9);
         let mut chunks = Chunks::new(0);
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
+        chunks.upload(
+            &mut io,
+            CALL,
+            vec![new_chunk(Bytes::from_static(b"bytes"))],
+            Replicas::default(),
+        );
         for _ in 0..8 {
             io.now = io.now + limits::ATTEMPT_TIMEOUT / 2;
             io.disarm(Timer::Outliers);
@@ -362,7 +366,7 @@ mod tests {
         let chunk = new_chunk(Bytes::from(vec![0; limits::CHUNK_BYTES_MAX]));
         let at_a_time = limits::CLIENT_UPLOAD_BYTES_MAX / limits::CHUNK_BYTES_MAX;
         (0..2 * at_a_time as u64).for_each(|call| {
-            chunks.upload(&mut io, CallId(call), chunk.clone(), Replicas::default())
+            chunks.upload(&mut io, CallId(call), vec![chunk.clone()], Replicas::default())
         });
         // Each chunk goes to both nodes, in the same order.
         let nodes = contacted_nodes(&mut io);
@@ -395,7 +399,7 @@ mod tests {
         let mut chunks = Chunks::new(0);
         let chunk = new_chunk(Bytes::from(vec![0; limits::CHUNK_BYTES_MAX]));
         let count = limits::CLIENT_UPLOAD_BYTES_MAX / limits::CHUNK_BYTES_MAX;
-        chunks.upload_all(&mut io, CALL, vec![chunk.clone(); count], Replicas::default());
+        chunks.upload(&mut io, CALL, vec![chunk.clone(); count], Replicas::default());
         let nodes = contacted_nodes(&mut io);
         // Late receipts shrink the window to its minimum.
         io.now = io.now + std::time::Duration::from_millis(200);
@@ -406,7 +410,12 @@ mod tests {
             chunks.on_upload_reply(&mut io, id, ticket, Ok(receipt));
         }
         assert_eq!(std::iter::from_fn(|| chunks.poll()).count(), count);
-        chunks.upload(&mut io, CALL, NewChunk { is_granted: true, ..chunk }, Replicas::default());
+        chunks.upload(
+            &mut io,
+            CALL,
+            vec![NewChunk { is_granted: true, ..chunk }],
+            Replicas::default(),
+        );
         assert_eq!(io.unanswered().len(), 2);
     }
 
@@ -416,7 +425,12 @@ mod tests {
         let mut chunks = Chunks::new(0);
         io.phase = Phase::Discovering;
         io.map = None;
-        chunks.upload(&mut io, CALL, new_chunk(Bytes::from_static(b"bytes")), Replicas::default());
+        chunks.upload(
+            &mut io,
+            CALL,
+            vec![new_chunk(Bytes::from_static(b"bytes"))],
+            Replicas::default(),
+        );
         io.now = io.op_deadline();
         let Some(Timer::Upload(id)) = io.take_due() else { panic!("the upload has no timer") };
         chunks.on_upload_timer(&mut io, id);
@@ -435,7 +449,7 @@ mod tests {
         let chunk = new_chunk(Bytes::from(vec![0; limits::CHUNK_BYTES_MAX]));
         let calls = limits::CLIENT_CALLS_MAX;
         (0..calls).for_each(|call| {
-            chunks.upload(&mut io, CallId(call as u64), chunk.clone(), Replicas::default())
+            chunks.upload(&mut io, CallId(call as u64), vec![chunk.clone()], Replicas::default())
         });
         let members = &mut io.map.as_mut().unwrap().members;
         members.iter_mut().for_each(|member| member.state = MemberState::Dead);

@@ -685,9 +685,7 @@ impl Upload {
     fn send(&mut self, io: &mut Io, loads: &mut NodeLoads, id: TransferId, node: NodeId) {
         let (Some(peer), Some(map)) = (io.peer(node), &io.map) else { return };
         let epoch = map.epoch;
-        let hash = self.hash;
-        let upload_id = self.upload_id;
-        let hash_only = self.hash_only;
+        let Upload { hash, upload_id, hash_only, .. } = *self;
         self.tried.insert(node);
         let upload = CompressedUpload { epoch, hash, upload_id, length: self.bytes.len() as u32 };
         let (request, payload) = match &self.form {

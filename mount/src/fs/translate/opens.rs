@@ -23,7 +23,7 @@ use crate::fs::translate::handles::Handles;
 pub(super) const CREATE_ATTEMPTS_MAX: u32 = 64;
 
 /// The open files and pending opens.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Opens {
     pub handles: Handles,
     pub snapshot_inodes: SnapshotInodes,
@@ -38,14 +38,7 @@ pub(super) struct Opens {
 
 impl Opens {
     pub fn new(may_open: MayOpen) -> Self {
-        Opens {
-            handles: Handles::default(),
-            snapshot_inodes: SnapshotInodes::default(),
-            is_inherited: false,
-            unseen: BTreeSet::new(),
-            stale_retries: StaleRetries::default(),
-            may_open,
-        }
+        Opens { may_open, ..Opens::default() }
     }
 
     /// See [`StaleRetries::on_request`].

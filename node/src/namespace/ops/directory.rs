@@ -80,8 +80,8 @@ impl Namespace {
     }
 
     /// Adds an entry for `ino` to a directory, and charges it to the quota.
-    fn add_name(&mut self, at: DirName, ino: InodeId, now: Timestamp) {
-        let change = DirectoryChange { entries: 1, subdirectories: self.is_directory(ino).into() };
+    fn add_name(&mut self, at: DirName, ino: InodeId, subdirectories: i64, now: Timestamp) {
+        let change = DirectoryChange { entries: 1, subdirectories };
         let cookie = self.update_directory(at.parent, change, now);
         self.set_entry(at, Entry { ino, cookie });
         self.charge_link(at.parent, ino);
@@ -174,7 +174,7 @@ impl Namespace {
         };
         self.store.put_inode(ino, inode);
         self.store_inherited(ino, &inherited);
-        self.add_name(at, ino, now);
+        self.add_name(at, ino, i64::from(is_directory), now);
         self.maybe_inject_panic(at.name);
         // Read the attributes last: the quota flag depends on where the inode is linked.
         let attributes = self.attributes(ino)?;
@@ -221,12 +221,9 @@ impl Namespace {
             1 => self.store.update_inode(ino, change),
             _ => _ = self.store.change_inode(ino, change),
         }
-        self.add_name(at, ino, now);
-        Ok(OpReply::Entry {
-            attributes: self.attributes(ino)?,
-            created: true,
-            write_granted: false,
-        })
+        self.add_name(at, ino, 0, now);
+        let attributes = self.attributes(ino)?;
+        Ok(OpReply::Entry { attributes, created: true, write_granted: false })
     }
 
     pub(in crate::namespace) fn unlink(

@@ -294,20 +294,20 @@ impl Node {
             }
             Request::RecallProgress(Needs((term, numbers))) => {
                 if let Some(leader) = &mut self.leading {
-                    leader.on_recall_progress(self.io.now, session, term, &numbers);
+                    leader.caching().on_recall_progress(self.io.now, session, term, &numbers);
                 }
                 self.io.reply_done(reply_to);
             }
             Request::Recalled { term, number } => {
                 if let Some(leader) = &mut self.leading {
                     let namespace = &self.metadata.namespace;
-                    leader.on_recall_acknowledged(namespace, session, term, number);
+                    leader.caching().on_recall_acknowledged(namespace, session, term, number);
                 }
                 self.io.reply_done(reply_to);
             }
             Request::ReturnRights { rights } => {
                 if let Some(leader) = &mut self.leading {
-                    leader.on_delegations_returned(session, &rights);
+                    leader.caching().on_delegations_returned(session, &rights);
                 }
                 self.io.reply_done(reply_to);
             }

@@ -53,6 +53,7 @@ use clients::shortage::Shortage;
 use cluster::departures::Departures;
 use cluster::level::FirstClients;
 use cluster::members::Members;
+use coherence::caching::Caching;
 use coherence::caching::{Caching, table_max};
 use coherence::recalls::OpId;
 use gc::deletions::Deletions;
@@ -510,34 +511,9 @@ impl Leader {
         self.admission.caching.on_session_link(session);
     }
 
-    /// Called when the session acknowledges recall `number` of `term`.
-    pub fn on_recall_acknowledged(
-        &mut self,
-        namespace: &Namespace,
-        session: SessionId,
-        term: Term,
-        number: u64,
-    ) {
-        self.admission.caching.on_recall_acknowledged(namespace, session, term, number);
-    }
-
-    pub fn on_recall_progress(
-        &mut self,
-        now: Time,
-        session: SessionId,
-        term: Term,
-        numbers: &[u64],
-    ) {
-        self.admission.caching.on_recall_progress(now, session, term, numbers);
-    }
-
-    /// Called when the session returns delegations voluntarily.
-    pub fn on_delegations_returned(
-        &mut self,
-        session: SessionId,
-        rights: &[(InodeId, Delegation)],
-    ) {
-        self.admission.caching.on_delegations_returned(session, rights);
+    /// Takes the sessions' answers to recalls, and the delegations that they return.
+    pub fn caching(&mut self) -> &mut Caching {
+        &mut self.admission.caching
     }
 
     /// The session's delegation generation, which advances whenever all its delegations are voided.

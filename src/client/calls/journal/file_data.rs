@@ -99,7 +99,7 @@ impl DataPath {
         let hash = ChunkHash::of(&bytes);
         self.chunks.cache.insert(hash, 0, bytes.clone());
         let chunk = NewChunk::new(hash, bytes, upload_id);
-        self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
+        self.chunks.upload(&mut cluster.io, id, vec![chunk], cluster.cache.replicas(ino));
         Some(id)
     }
 
@@ -126,7 +126,7 @@ impl DataPath {
             let id = cluster.io.next_id();
             self.restoring.insert(chunk.upload_id);
             self.register_call(cluster, Caller::internal(id), Work::RestoreChunk(chunk.upload_id));
-            self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
+            self.chunks.upload(&mut cluster.io, id, vec![chunk], cluster.cache.replicas(ino));
         }
         if !self.restoring.is_empty() {
             cluster.requests.journal.restart_chunk_wait();

@@ -67,6 +67,14 @@ pub(super) fn require(condition: bool) -> Result<(), WaitReason> {
     if condition { Ok(()) } else { Err(WaitReason::Leader) }
 }
 
+fn require_reserved(outcome: ReserveOutcome) -> Result<(), WaitReason> {
+    match outcome {
+        ReserveOutcome::Reserved => Ok(()),
+        ReserveOutcome::Requested => Err(WaitReason::Space),
+        ReserveOutcome::Refused => Err(WaitReason::Leader),
+    }
+}
+
 impl DataPath {
     /// Executes the operation locally if the session's delegations allow it.
     pub(crate) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
@@ -225,13 +233,8 @@ impl DataPath {
         if removed.is_some_and(|removed| removed.is_short_lived) {
             cluster.requests.journal.hold_for_coalescing(cluster.now(), cluster.level());
         }
-        let journal_entry = JournalEntry { at: time, change };
-        cluster.requests.journal.push(
-            cluster.now(),
-            journal_entry,
-            &[(child.ino, Some(links))],
-            removed,
-        );
+        let entry = JournalEntry { at: time, change };
+        cluster.requests.journal.push(cluster.now(), entry, &[(child.ino, Some(links))], removed);
         note_links(cluster, parent);
         Ok(OpReply::Done)
     }
@@ -257,22 +260,14 @@ impl DataPath {
         let new = NewName { ino, parent, name: name.clone(), from: None, content: None };
         let time = self.admit(cluster, &Change::Name(Needs(new.clone())))?;
         self.charge_quota_for_link(cluster, None, parent, ino)?;
-        let journal_entry = JournalEntry { at: time, change: self.build_name_change(cluster, new) };
+        let entry = JournalEntry { at: time, change: self.build_name_change(cluster, new) };
         cluster.cache.delegated_dirs.link(parent, name, ino, kind);
         cluster.cache.touch_directory(parent, time);
         cluster.cache.update_links(ino, time, Some(links + 1));
-        cluster.requests.journal.push(
-            cluster.now(),
-            journal_entry,
-            &[(ino, Some(links + 1))],
-            None,
-        );
+        cluster.requests.journal.push(cluster.now(), entry, &[(ino, Some(links + 1))], None);
         cluster.requests.journal.add_quota_growth(quota_growth);
-        let mut attributes = *cluster
-            .cache
-            .delegations
-            .cached_attributes(ino)
-            .expect("the attributes were cached when the link began");
+        let cached = cluster.cache.delegations.cached_attributes(ino);
+        let mut attributes = *cached.expect("the attributes were cached when the link began");
         self.writeback.dirty.overlay(&mut attributes);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })
     }
@@ -306,13 +301,11 @@ impl DataPath {
         }
         self.check_dirty_data(cluster, source.ino)?;
         let quota_growth = self.quota_growth(cluster, Some(from.parent), to.parent, source.ino)?;
-        let from_name = from.name.clone();
-        let to_name = to.name.clone();
         let mut change = Change::Rename {
             from_parent: from.parent,
-            from_name,
+            from_name: from.name.clone(),
             to_parent: to.parent,
-            to_name,
+            to_name: to.name.clone(),
             mode,
         };
         let time = self.admit(cluster, &change)?;
@@ -335,12 +328,8 @@ impl DataPath {
             (links, removed) = self.drop_link(cluster, target, time);
             link_changes.push((target.ino, Some(links)));
         }
-        cluster.requests.journal.push(
-            cluster.now(),
-            JournalEntry { at: time, change },
-            &link_changes,
-            removed,
-        );
+        let entry = JournalEntry { at: time, change };
+        cluster.requests.journal.push(cluster.now(), entry, &link_changes, removed);
         note_links(cluster, to.parent);
         cluster.requests.journal.add_quota_growth(quota_growth);
         Ok(OpReply::Done)
@@ -436,11 +425,7 @@ impl DataPath {
                     || cluster.cache.delegations.write_delegation_count()
                         < limits::CLIENT_WRITERS_MAX,
             )?;
-            match self.writeback.reserve(cluster, charge) {
-                ReserveOutcome::Reserved => {}
-                ReserveOutcome::Requested => return Err(WaitReason::Space),
-                ReserveOutcome::Refused => return Err(WaitReason::Leader),
-            }
+            require_reserved(self.writeback.reserve(cluster, charge))?;
         }
         if creates {
             let is_requesting = self.writeback.request_inode_numbers(cluster);
@@ -459,11 +444,7 @@ impl DataPath {
         quota: InodeId,
         cost: QuotaUsage,
     ) -> Result<(), WaitReason> {
-        match self.writeback.spend_on_entry(cluster, quota, cost) {
-            ReserveOutcome::Reserved => Ok(()),
-            ReserveOutcome::Requested => Err(WaitReason::Space),
-            ReserveOutcome::Refused => Err(WaitReason::Leader),
-        }
+        require_reserved(self.writeback.spend_on_entry(cluster, quota, cost))
     }
 
     /// Spends quota credit on linking or moving the file into the directory `to`. `from` is the

@@ -264,7 +264,7 @@ impl DataPath {
     ) -> Finished {
         let write = self.table.write_mut(id)?;
         if !chunks.is_empty() {
-            self.chunks.upload_all(&mut cluster.io, id, chunks, cluster.cache.replicas(write.ino));
+            self.chunks.upload(&mut cluster.io, id, chunks, cluster.cache.replicas(write.ino));
         }
         let now = cluster.now();
         if write.is_throttled(now, &self.planner) {
