@@ -5,8 +5,15 @@
 //! file's data to its rename or link, and [`flush`] sends the entries. The folder owns only the
 //! uploads of that data; the journal itself belongs to `requests`.
 //!
-//! It may call `cluster`, `chunks`, `writeback` and `locks`. It plans data with [`super::write`],
-//! releases the commits that wait there for an entry, and keeps [`super::compaction`] informed.
+//! An `fsync` of a file that is still in the journal takes one Raft round, because the client
+//! pipelines the journal batch and the data commit. The commit names the last journal entry that it
+//! depends on. If the batch was lost or rejected, the cluster rejects the commit, and the client
+//! resends it after the reply to the batch. A commit that also returns the write delegation, as
+//! after a close, always waits for that reply.
+//!
+//! The folder may call `cluster`, `chunks`, `writeback` and `locks`. It plans data with
+//! [`super::write`], releases the commits that wait there for an entry, and keeps
+//! [`super::compaction`] informed.
 
 mod delegations;
 mod file_data;
