@@ -109,8 +109,7 @@ impl RangeWork {
 
     /// The result so far, or `None` before the first reply.
     fn reply(&self) -> Option<Reply> {
-        let done = self.done;
-        let inline = self.inline;
+        let RangeWork { done, inline, .. } = *self;
         self.attributes
             .map(|attributes| Reply::Op(OpReply::AllocatedOrCopied { done, inline, attributes }))
     }

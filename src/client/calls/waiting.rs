@@ -25,9 +25,10 @@
 //! - A write-through may wait for up to a second for the uploads of others to the same file.
 //!   In a full cluster, it may wait for the [rewrites](super::rewrites) that were queued before its
 //!   own. These wait only for their requests and chunks.
-//! - A piece of a [stream](super::write::streams) waits for the earlier pieces, and fails with them.
-//! - A [merge](super::write::page_merges) waits for its read. For about 4 s, it may also wait for other changes
-//!   to the file, or for its delegation.
+//! - A piece of a [stream](super::write::streams) waits for the earlier pieces, and fails with
+//!   them.
+//! - A [merge](super::write::page_merges) waits for its read. For about 4 s, it may also wait for
+//!   other changes to the file, or for its delegation.
 //! - A compaction may wait for the limit of 4 concurrent compactions, and for journal entries on
 //!   the file. It times out after 10 s without progress.
 //! - A recall may wait for the kernel, the file's commit, its locks and the journal. The leader

@@ -42,8 +42,10 @@ use crate::fs::kernel_cache::notifications::{Notification, Notifications};
 use crate::fs::requests::{CachePolicy, Reply, Request, Token};
 use aliases::Aliases;
 use leased::{Dentry, LeasedDentries, RETENTION, Renewal};
-use unleased::{DentryId, Removal, Unleased, UnleasedDentries};
+use unleased::{Removal, Unleased, UnleasedDentries};
 use unlinks::{Unlink, Unlinks};
+
+pub(super) use unleased::DentryId;
 
 /// How long a thread is given to apply a reply, where no lock and no later request shows that it
 /// has. This covers a default period of CPU throttling.

@@ -53,7 +53,6 @@ use clients::shortage::Shortage;
 use cluster::departures::Departures;
 use cluster::level::FirstClients;
 use cluster::members::Members;
-use coherence::caching::Caching;
 use coherence::caching::{Caching, table_max};
 use coherence::recalls::OpId;
 use gc::deletions::Deletions;

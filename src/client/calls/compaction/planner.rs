@@ -20,8 +20,8 @@
 //!
 //! **Partly used chunks.** A chunk occupies its full size while any part of it is referenced. A
 //! slot is compacted if the unused parts exceed an eighth of its size. The client that punched the
-//! hole, truncated the file or overwrote the data (see `overwritten_slots.rs`) does this, or else a later
-//! reader. Until then, `df` counts the whole chunk.
+//! hole, truncated the file or overwrote the data (see `overwritten_slots.rs`) does this, or else a
+//! later reader. Until then, `df` counts the whole chunk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -311,10 +311,9 @@ impl DataPath {
         let time = self.admit(cluster, &change)?;
         self.charge_quota_for_link(cluster, Some(from.parent), to.parent, source.ino)?;
         if self.has_unjournaled_data(cluster, source.ino) {
-            let parent = to.parent;
             let name = to.name.clone();
             let from = Some((from.parent, from.name.clone()));
-            let new = NewName { ino: source.ino, parent, name, from, content: None };
+            let new = NewName { ino: source.ino, parent: to.parent, name, from, content: None };
             change = self.build_name_change(cluster, new);
         }
         cluster.cache.delegated_dirs.rename(from, to);

@@ -2,7 +2,7 @@
 //! until a compaction. If there is no space for that, the leader refuses it with `Full`, and the
 //! client *rewrites* the slot: it reads it, applies all writes that wait for it, and commits the
 //! result on condition that the slot is unchanged. That frees as much space as it takes, unless
-//! a chunk stays in use elsewhere. In that case, the client [splits](self::chunk_splits) the overwritten
+//! a chunk stays in use elsewhere. In that case, the client [splits](chunk_splits) the overwritten
 //! chunks that other slots use, and tries again with a smaller [`Scope`].
 //!
 //! A rewrite covers up to two slots, so that writes of up to 1 MiB stay atomic. Each file has one

@@ -11,7 +11,7 @@ use crate::ids::CallId;
 use crate::jobs::{JobKind, Jobs};
 
 #[derive(Debug, Default)]
-pub(super) struct HashQueue {
+pub(crate) struct HashQueue {
     batches: VecDeque<Batch>,
     /// Index of the next piece in the write.
     next_index: usize,

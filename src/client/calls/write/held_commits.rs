@@ -27,7 +27,7 @@ use crate::requests::RequestPurpose;
 
 impl DataPath {
     /// Until when a writeback's next commit waits for more slots. `None` if it does not.
-    pub(crate) fn stream_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
+    pub(super) fn stream_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
         let write = self.table.write(id).filter(|write| write.has_room())?;
         self.writeback.stream_deadline(cluster, write.ino)
     }

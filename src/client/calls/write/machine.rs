@@ -183,7 +183,7 @@ impl Write {
     }
 
     /// Whether the leader should ask for a rewrite instead of using its last headroom.
-    pub(crate) fn can_rewrite(&self) -> bool {
+    pub(super) fn can_rewrite(&self) -> bool {
         matches!(self.reorganize, Reorganize::CompactOrRewrite(Original { failures: 0, .. }))
     }
 
@@ -220,7 +220,7 @@ impl Write {
     }
 
     /// Joins the [`Group`] that suits a write of just these pieces, if any.
-    pub(crate) fn join_group(&mut self, pieces: &[Piece]) {
+    pub(super) fn join_group(&mut self, pieces: &[Piece]) {
         if let WritePurpose::WriteThrough { .. } = self.purpose
             && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
         {
@@ -591,7 +591,7 @@ impl Write {
 }
 
 /// Turns an `Op::Write` into an `Op::WriteIf`, if that makes a difference.
-pub(crate) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
+pub(super) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
     match op {
         Op::Write { ino, patches, chunks, kill_privileges }
             if can_rewrite || condition != WriteCondition::None =>

@@ -43,10 +43,10 @@ impl WriteStream {
 /// See [`WriteStream::piece`].
 #[derive(Clone, Debug)]
 pub struct StreamPiece {
-    pub(crate) position: Position,
-    pub(crate) ino: InodeId,
-    pub(crate) offset: u64,
-    pub(crate) bytes: Bytes,
+    pub(super) position: Position,
+    pub(super) ino: InodeId,
+    pub(super) offset: u64,
+    pub(super) bytes: Bytes,
 }
 
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ impl Position {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(super) enum Stage {
     /// The upload has not begun.
     Waiting,
     /// Uploading, committing, or about to retry.
@@ -80,10 +80,10 @@ pub(crate) enum Stage {
 }
 
 pub(super) struct Queued {
-    pub(crate) call: CallId,
-    pub(crate) position: Position,
-    pub(crate) bytes: usize,
-    pub(crate) stage: Stage,
+    pub(super) call: CallId,
+    pub(super) position: Position,
+    pub(super) bytes: usize,
+    pub(super) stage: Stage,
 }
 
 #[derive(Default)]
@@ -96,7 +96,7 @@ pub(crate) struct Streams {
 
 impl Streams {
     /// Fails unless the previous piece is committed or queued.
-    pub(crate) fn add(&mut self, piece: Queued) -> Result<(), Status> {
+    pub(super) fn add(&mut self, piece: Queued) -> Result<(), Status> {
         let position = &piece.position;
         let precedes = |last: &Queued| position.follows(&last.position);
         if let Some(queue) = self.queues.iter_mut().find(|it| it.back().is_some_and(precedes)) {
@@ -119,7 +119,7 @@ impl Streams {
         queues.find_map(|(index, it)| Some((index, it.iter().position(|it| it.call == call)?)))
     }
 
-    pub(crate) fn get_mut(&mut self, call: CallId) -> Option<&mut Queued> {
+    pub(super) fn get_mut(&mut self, call: CallId) -> Option<&mut Queued> {
         self.find(call).map(|(queue, place)| &mut self.queues[queue][place])
     }
 
