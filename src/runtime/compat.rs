@@ -33,6 +33,7 @@ pub mod log_filter {
         ("dfs::peers", "dfs_proto::peers"),
         ("dfs::secret", "dfs_runtime::secret"),
         ("dfs_client::calls::journal_flush", "dfs_client::calls::journal::flush"),
+        ("dfs_client::calls::rewrites", "dfs_client::calls::steps::rewrite"),
         ("dfs_mount::embedded", "dfs_mount::process::embedded"),
         ("dfs_mount::fs::kernel_cache::names", "dfs_mount::fs::names"),
         ("dfs_mount::fs::name_checks", "dfs_mount::fs::names::checks"),

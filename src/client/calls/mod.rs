@@ -6,22 +6,24 @@
 //!
 //! | folder | job |
 //! | --- | --- |
+//! | [`compaction`] | when to store fragmented slots again |
 //! | [`read`] | reads, read-ahead and prefetching |
 //! | [`mod@write`] | uploads and commits |
 //! | [`rewrites`] | overwrites in a full cluster |
-//! | [`compaction`] | stores fragmented slots again, in the background |
 //! | [`journal`] | metadata changes under write delegations |
+//! | [`steps`] | drives the first four, which do not know the call table |
 //!
-//! The folders form one layer: each adds methods to [`DataPath`] or [`Calls`], and may register,
-//! resume and finish calls. Their headers say what else they call.
+//! A folder imports only from those listed before it.
 
 mod compaction;
 mod data_path;
+mod delegations;
 mod journal;
 mod range;
 pub(crate) mod read;
 mod recall_progress;
 mod rewrites;
+mod steps;
 pub(crate) mod suspension;
 mod table;
 mod waiting;

@@ -25,7 +25,7 @@
 //! - A write-through may wait for up to a second for the uploads of others to the same file.
 //!   In a full cluster, it may wait for the [rewrites](super::rewrites) that were queued before its
 //!   own. These wait only for their requests and chunks.
-//! - A piece of a [stream](super::write::streams) waits for the earlier pieces, and fails with
+//! - A piece of a [stream](super::steps::streams) waits for the earlier pieces, and fails with
 //!   them.
 //! - A [merge](super::write::page_merges) waits for its read. For about 4 s, it may also wait for
 //!   other changes to the file, or for its delegation.

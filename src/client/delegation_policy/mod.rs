@@ -13,7 +13,7 @@
 //! - [`directories`]: load a directory's complete listing before using its delegation.
 //!
 //! This module only holds the state of these heuristics. `cluster/acquire.rs` and
-//! `calls/journal/delegations.rs` send the requests.
+//! `calls/delegations.rs` send the requests.
 
 pub(crate) mod backoff;
 pub(crate) mod directories;

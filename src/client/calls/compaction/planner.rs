@@ -6,8 +6,8 @@
 //! **Inline data.** A chunk costs two uploads and a metadata record, and most small files live only
 //! for seconds. Writes of up to 16 KiB are therefore stored inline in their log entry. After two
 //! idle seconds, inline data beyond 1 KiB (or 1/16 of the slot) moves into chunks. If inline space
-//! runs out, clients write chunks directly. Small files are moved in batches (`small_files.rs`), so
-//! the main cost is that their data passes through the leader.
+//! runs out, clients write chunks directly. Small files are moved in batches
+//! (`steps/small_files.rs`), so the main cost is that their data passes through the leader.
 //!
 //! **Timing.** A concurrent write makes a compaction fail, so each attempt waits for writes to
 //! stop. A slot with many small writes is compacted as soon as its writer pauses. Other slots must

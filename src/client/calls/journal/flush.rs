@@ -192,7 +192,7 @@ impl DataPath {
     /// If the session is close to `WRITERS_MAX` write delegations, gives up the oldest
     /// ones on idle files. A fast `chmod -R` reaches that limit long before its delegations would
     /// be returned as unused.
-    pub(super) fn return_oldest_acquired(&mut self, cluster: &mut Cluster) {
+    pub(crate) fn return_oldest_acquired(&mut self, cluster: &mut Cluster) {
         let now = cluster.now();
         // Keep the newest delegations, which the application is about to use.
         let old = cluster.policy.speculation.granted.len().saturating_sub(WRITERS_MAX / 8);
@@ -224,7 +224,7 @@ impl DataPath {
 
     /// Whether the session holds a write delegation that it neither needs now nor will return with
     /// a commit.
-    pub(super) fn is_delegation_idle(&self, cluster: &Cluster, ino: InodeId) -> bool {
+    pub(crate) fn is_delegation_idle(&self, cluster: &Cluster, ino: InodeId) -> bool {
         cluster.has_write_delegation(ino)
             && !self.writeback.dirty.is_dirty(ino)
             && !cluster.open_inodes.is_open(ino)

@@ -60,7 +60,7 @@ impl From<Status> for WaitReason {
     }
 }
 
-pub(super) type Outcome = Result<OpReply, WaitReason>;
+pub(crate) type Outcome = Result<OpReply, WaitReason>;
 
 /// Falls back to the leader unless the condition holds.
 pub(super) fn require(condition: bool) -> Result<(), WaitReason> {
@@ -545,7 +545,7 @@ fn is_delegated_directory(cluster: &Cluster, directory: InodeId) -> bool {
 }
 
 /// Whether the session may change the inode locally, including its entries if it is a directory.
-pub(super) fn may_change(cluster: &Cluster, ino: InodeId) -> bool {
+pub(crate) fn may_change(cluster: &Cluster, ino: InodeId) -> bool {
     let attrs = cluster.cache.delegations.cached_attributes(ino);
     let is_directory = attrs.is_some_and(|attrs| attrs.kind == FileKind::Directory);
     cluster.has_write_delegation(ino)

@@ -30,13 +30,13 @@ use crate::cluster::Cluster;
 const LOCAL_XATTR_BYTES_MAX: usize = 2 << 10;
 
 /// Whether the inode's attributes can be changed locally, given its write delegation.
-pub(super) fn can_journal_attributes(of: &Attributes) -> bool {
+pub(crate) fn can_journal_attributes(of: &Attributes) -> bool {
     let special = [XattrFlags::CAPABILITY, XattrFlags::SNAPSHOTS, XattrFlags::PARTIAL];
     of.links > 0 && !special.into_iter().any(|flag| of.xattrs.has(flag))
 }
 
 /// Like [`can_journal_attributes`], for storing this extended attribute.
-pub(super) fn can_journal_xattr(
+pub(crate) fn can_journal_xattr(
     cluster: &Cluster,
     of: &Attributes,
     name: &[u8],

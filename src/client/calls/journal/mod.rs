@@ -1,9 +1,9 @@
 //! Changes metadata under write delegations, without waiting for the leader.
 //!
-//! [`delegations`] acquires them. [`local`] and [`local_attributes`] check an operation, apply it
-//! to the cache and append it to the [journal](crate::requests::journal). [`file_data`] adds a new
-//! file's data to its rename or link, and [`flush`] sends the entries. The folder owns only the
-//! uploads of that data; the journal itself belongs to `requests`.
+//! Once `calls/delegations.rs` has acquired them, [`local`] and [`local_attributes`] check an
+//! operation, apply it to the cache and append it to the [journal](crate::requests::journal).
+//! [`file_data`] adds a new file's data to its rename or link, and [`flush`] sends the entries. The
+//! folder owns only the uploads of that data; the journal itself belongs to `requests`.
 //!
 //! An `fsync` of a file that is still in the journal takes one Raft round, because the client
 //! pipelines the journal batch and the data commit. The commit names the last journal entry that it
@@ -12,11 +12,10 @@
 //! after a close, always waits for that reply.
 //!
 //! The folder may call `cluster`, `chunks`, `writeback` and `locks`. It plans data with
-//! [`super::write`], releases the commits that wait there for an entry, and keeps
+//! [`super::write`], releases the commits that wait for an entry, and keeps
 //! [`super::compaction`] informed.
 
-mod delegations;
 mod file_data;
 mod flush;
 pub(super) mod local;
-mod local_attributes;
+pub(super) mod local_attributes;

@@ -28,7 +28,7 @@ const NEAR_SLOTS: u64 = 64;
 const REFERENCES_MAX: u64 = 1 << 16;
 
 /// What has to be done next. The result goes to [`Splits::on_result`].
-pub(super) enum SplitStep {
+pub(crate) enum SplitStep {
     Query(Query),
     /// Read the chunk that holds the byte at this offset.
     Read(u64),
@@ -49,7 +49,7 @@ struct Search {
 
 /// The chunks to split if a rewrite is refused.
 #[derive(Default)]
-pub(super) struct Splits {
+pub(crate) struct Splits {
     ino: InodeId,
     /// The bytes of the slots that are being rewritten.
     slots: Range<u64>,
@@ -59,19 +59,19 @@ pub(super) struct Splits {
 }
 
 impl Splits {
-    pub(super) fn new(ino: InodeId, slots: Range<u64>, chunks: BTreeSet<ChunkHash>) -> Self {
+    pub(crate) fn new(ino: InodeId, slots: Range<u64>, chunks: BTreeSet<ChunkHash>) -> Self {
         Splits { ino, slots, waiting: chunks, ..Splits::default() }
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.current.is_some()
     }
 
-    pub(super) fn has_changed(&self) -> bool {
+    pub(crate) fn has_changed(&self) -> bool {
         self.has_changed
     }
 
-    pub(super) fn next_chunk(&mut self) -> SplitStep {
+    pub(crate) fn next_chunk(&mut self) -> SplitStep {
         let first_slot = (self.slots.start / SLOT_BYTES).saturating_sub(NEAR_SLOTS);
         match self.waiting.pop_first() {
             Some(hash) => self.search(hash, first_slot),
@@ -79,7 +79,7 @@ impl Splits {
         }
     }
 
-    pub(super) fn on_result(&mut self, result: Result<Reply, Failure>) -> SplitStep {
+    pub(crate) fn on_result(&mut self, result: Result<Reply, Failure>) -> SplitStep {
         let search = self.current.as_ref().expect("a split is running");
         match result {
             Ok(Reply::Query(QueryReply::ChunkExtents(Needs(page)))) => self.on_page(page),

@@ -11,38 +11,22 @@ use dfs_proto::types::ChunkHash;
 use dfs_proto::wire::namespace::{Extent, Source, WriteAt};
 
 use crate::calls::read::extents::ExtentMap;
+use crate::calls::write::machine::Scope;
 use crate::calls::write::patches::{Content, Piece, chunk_bytes, is_zero};
-
-/// Maximum number of slots in one rewrite. Nodes hold them twice until the commit.
-pub(crate) const REWRITE_SLOTS_MAX: u64 = 2;
 
 /// Padding up to this size costs less than the records of another chunk.
 const PADDING_BYTES_MAX: u64 = limits::WRITEBACK_RUN_CHARGE;
 
-/// Which chunks of its slots a rewrite replaces. Replacing more leaves fewer records, but is
-/// refused if one of them stays in use elsewhere.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Scope {
-    /// Also fills the holes within pages, as a compaction does.
-    #[default]
-    All,
-    /// Those that are overwritten, and those of which the slots use every byte.
-    WholeChunks,
-    Overwritten,
-    /// Likewise, and without other writes, one of which may overwrite shared data.
-    Alone,
-}
-
 /// The chunks that a rewrite must treat specially.
 #[derive(Default)]
-pub(super) struct Selection {
+pub(crate) struct Selection {
     /// They are not replaced.
-    pub(super) kept: BTreeSet<ChunkHash>,
+    pub(crate) kept: BTreeSet<ChunkHash>,
     /// They must be replaced, but other slots may use a part of them.
-    pub(super) to_split: BTreeSet<ChunkHash>,
+    pub(crate) to_split: BTreeSet<ChunkHash>,
 }
 
-pub(super) fn select_chunks(map: &ExtentMap, written: &[Range<u64>], scope: Scope) -> Selection {
+pub(crate) fn select_chunks(map: &ExtentMap, written: &[Range<u64>], scope: Scope) -> Selection {
     let mut used = BTreeMap::<ChunkHash, u64>::new();
     let mut overwritten = BTreeSet::new();
     for &Extent { offset, length, ref source } in &map.extents {
@@ -78,7 +62,7 @@ pub(super) fn select_chunks(map: &ExtentMap, written: &[Range<u64>], scope: Scop
 
 /// The ranges of `bytes` to commit: the old data that is not `kept`, and the `written` ranges.
 /// Mappings write whole pages, so zeros that were written into holes are left out.
-pub(super) fn select_ranges(
+pub(crate) fn select_ranges(
     map: &ExtentMap,
     kept: &BTreeSet<ChunkHash>,
     bytes: &[u8],
@@ -105,7 +89,7 @@ pub(super) fn select_ranges(
 
 /// Plans the rewrite of the slots that begin at `offset`. Their new data is in these `ranges` of
 /// `bytes`, which may overlap.
-pub(super) fn plan_rewrite(
+pub(crate) fn plan_rewrite(
     offset: u64,
     bytes: &[u8],
     mut ranges: Vec<Range<usize>>,

@@ -7,17 +7,16 @@ use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::InodeId;
 
 use super::chunk_splits::Splits;
-use super::plan::REWRITE_SLOTS_MAX;
-use crate::calls::write::machine::Original;
+use crate::calls::write::machine::{Original, REWRITE_SLOTS_MAX};
 use crate::chunks::Shortage;
 use crate::ids::CallId;
 
 /// A write that waits for a rewrite. Its call stays in the table meanwhile.
 pub(crate) struct Member {
-    pub(super) call: CallId,
-    pub(super) ino: InodeId,
-    pub(super) offset: u64,
-    pub(super) original: Original,
+    pub(crate) call: CallId,
+    pub(crate) ino: InodeId,
+    pub(crate) offset: u64,
+    pub(crate) original: Original,
 }
 
 impl Member {
@@ -26,7 +25,7 @@ impl Member {
     }
 
     /// The bytes of the file that this write's next rewrite must cover.
-    pub(super) fn next_range(&self) -> Range<u64> {
+    pub(crate) fn next_range(&self) -> Range<u64> {
         let start = self.offset + self.original.committed as u64;
         start..self.end().min((start / SLOT_BYTES + REWRITE_SLOTS_MAX) * SLOT_BYTES)
     }
@@ -34,17 +33,17 @@ impl Member {
 
 pub(crate) struct Rewrite {
     /// The internal call that performs the current step.
-    pub(super) call: CallId,
+    pub(crate) call: CallId,
     /// Empty until the slots have been read.
-    pub(super) members: Vec<Member>,
-    pub(super) splits: Splits,
+    pub(crate) members: Vec<Member>,
+    pub(crate) splits: Splits,
 }
 
 #[derive(Default)]
 pub(crate) struct Rewrites {
-    pub(super) waiting: VecDeque<Member>,
-    pub(super) running: BTreeMap<InodeId, Rewrite>,
-    pub(super) shortage: Shortage,
+    pub(crate) waiting: VecDeque<Member>,
+    pub(crate) running: BTreeMap<InodeId, Rewrite>,
+    pub(crate) shortage: Shortage,
 }
 
 impl Rewrites {
@@ -57,7 +56,7 @@ impl Rewrites {
         self.running.iter().find(|(_, rewrite)| rewrite.call == call).map(|(ino, _)| *ino)
     }
 
-    pub(super) fn take_waiting(
+    pub(crate) fn take_waiting(
         &mut self,
         is_taken: impl FnMut(&Member) -> bool,
     ) -> VecDeque<Member> {

@@ -1,4 +1,4 @@
-//! The commits that [`super::held_commits`] is holding back, and the groups that they form.
+//! The commits that [`crate::calls::steps::held_commits`] is holding back, and the groups that they form.
 
 use std::collections::BTreeSet;
 
@@ -22,14 +22,14 @@ pub(crate) enum Group {
 /// The writes whose next commit is ready and held back.
 #[derive(Default)]
 pub(crate) struct HeldCommits {
-    pub(super) streams: BTreeSet<CallId>,
-    pub(super) grouped: BTreeSet<(Group, CallId)>,
+    pub(crate) streams: BTreeSet<CallId>,
+    pub(crate) grouped: BTreeSet<(Group, CallId)>,
     /// When `grouped` stops waiting for uploads, which may keep failing.
-    pub(super) grouped_until: Time,
+    pub(crate) grouped_until: Time,
 }
 
 impl HeldCommits {
-    pub(super) fn add_to_group(&mut self, now: Time, group: Group, call: CallId) {
+    pub(crate) fn add_to_group(&mut self, now: Time, group: Group, call: CallId) {
         if self.grouped.is_empty() {
             self.grouped_until = now + limits::WRITEBACK_AGE;
         }
@@ -38,7 +38,7 @@ impl HeldCommits {
 
     /// Whether enough whole slots are held for one commit. The limit is shared by all files,
     /// because nodes refuse further uploads from a session with too many uncommitted ones.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         let slots = self.grouped.iter().filter(|(group, _)| matches!(group, Group::Slots(_)));
         slots.count() >= limits::WRITE_CHUNKS_MAX
     }

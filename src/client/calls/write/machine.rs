@@ -19,7 +19,6 @@ use super::hashing::HashQueue;
 use super::held_queue::Group;
 use super::patches::{CommitState, Content, Piece, WritePart, extend_parts};
 use crate::calls::compaction::planner::CompactionPlanner;
-use crate::calls::rewrites::plan::{REWRITE_SLOTS_MAX, Scope};
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
 use crate::requests::RETRIES_MAX;
@@ -42,7 +41,7 @@ pub(crate) enum WritePurpose {
     /// `waiting_call`.
     Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
     /// Compacts a file of this version as part of a batch, and is never retried. See
-    /// [`crate::calls::compaction::small_files`].
+    /// [`crate::calls::steps::small_files`].
     SmallFile(LayoutVersion),
 }
 
@@ -97,6 +96,23 @@ pub(crate) struct Committed {
     pub(crate) written: Option<(u64, Attributes)>,
     /// The call's result, set once the last part is committed or a later part's upload has failed.
     pub(crate) reply: Option<Result<OpReply, Status>>,
+}
+
+/// Maximum number of slots in one rewrite. Nodes hold them twice until the commit.
+pub(crate) const REWRITE_SLOTS_MAX: u64 = 2;
+
+/// Which chunks of its slots a rewrite replaces. Replacing more leaves fewer records, but is
+/// refused if one of them stays in use elsewhere.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    /// Also fills the holes within pages, as a compaction does.
+    #[default]
+    All,
+    /// Those that are overwritten, and those of which the slots use every byte.
+    WholeChunks,
+    Overwritten,
+    /// Likewise, and without other writes, one of which may overwrite shared data.
+    Alone,
 }
 
 /// What is needed to start a write-through again.
@@ -183,7 +199,7 @@ impl Write {
     }
 
     /// Whether the leader should ask for a rewrite instead of using its last headroom.
-    pub(super) fn can_rewrite(&self) -> bool {
+    pub(crate) fn can_rewrite(&self) -> bool {
         matches!(self.reorganize, Reorganize::CompactOrRewrite(Original { failures: 0, .. }))
     }
 
@@ -220,7 +236,7 @@ impl Write {
     }
 
     /// Joins the [`Group`] that suits a write of just these pieces, if any.
-    pub(super) fn join_group(&mut self, pieces: &[Piece]) {
+    pub(crate) fn join_group(&mut self, pieces: &[Piece]) {
         if let WritePurpose::WriteThrough { .. } = self.purpose
             && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
         {
@@ -262,7 +278,7 @@ impl Write {
     }
 
     /// Whether the next commit is a writeback's last so far, and could take more chunks.
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         matches!(self.purpose, WritePurpose::Writeback(_))
             && self.failed.is_none()
             && self.parts.len() == 1
@@ -274,7 +290,7 @@ impl Write {
     }
 
     /// Whether all that is left is the first attempt of one commit, which needs no grant.
-    pub(super) fn can_share_commit(&self) -> bool {
+    pub(crate) fn can_share_commit(&self) -> bool {
         let is_plain = |part: &WritePart| {
             part.state == CommitState::Unsent && part.chunks.iter().all(|it| !it.needs_grant)
         };
@@ -282,7 +298,7 @@ impl Write {
     }
 
     /// Makes the commit ready again, after its request was refused.
-    pub(super) fn withdraw_commit(&mut self) {
+    pub(crate) fn withdraw_commit(&mut self) {
         if self.is_committing() {
             self.parts[0].state = CommitState::Refused;
         }
@@ -364,7 +380,7 @@ impl Write {
     }
 
     /// Like [`Self::next_commit`], but does not record the commit as sent.
-    pub(super) fn peek_commit(&self, returns_right: bool) -> Option<Op> {
+    pub(crate) fn peek_commit(&self, returns_right: bool) -> Option<Op> {
         let ino = self.ino;
         let part = self.parts.front().filter(|_| self.is_ready())?;
         let patches = part.patches.clone();
@@ -575,11 +591,9 @@ impl Write {
             // Early retries reuse the acknowledgments. A node may be wrong about what it holds, so
             // later ones upload all replicas again.
             let receipts = if from_scratch { Vec::new() } else { claim.receipts };
-            let hash = chunk.hash;
-            let bytes = chunk.bytes.clone();
-            let upload_id = chunk.upload_id;
+            let new = NewChunk::new(chunk.hash, chunk.bytes.clone(), chunk.upload_id);
             let is_granted = chunk.needs_grant && self.retry == Retry::MissingReplicas;
-            chunks.push(NewChunk { receipts, is_granted, ..NewChunk::new(hash, bytes, upload_id) });
+            chunks.push(NewChunk { receipts, is_granted, ..new });
         }
         chunks
     }
@@ -591,7 +605,7 @@ impl Write {
 }
 
 /// Turns an `Op::Write` into an `Op::WriteIf`, if that makes a difference.
-pub(super) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
+pub(crate) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
     match op {
         Op::Write { ino, patches, chunks, kill_privileges }
             if can_rewrite || condition != WriteCondition::None =>

@@ -182,7 +182,7 @@ impl Merges {
     }
 
     /// The condition for a commit of the call.
-    pub(super) fn condition(&self, id: CallId, patches: &[Patch]) -> WriteCondition {
+    pub(crate) fn condition(&self, id: CallId, patches: &[Patch]) -> WriteCondition {
         let Some(Merge { base: Some(base), .. }) = self.by_call.get(&id) else {
             return WriteCondition::None;
         };

@@ -28,7 +28,7 @@ impl SpaceWaits {
     }
 
     /// `writes` counts the file's writes in progress.
-    pub(super) fn may_wait(&self, now: Time, ino: InodeId, writes: impl FnOnce() -> usize) -> bool {
+    pub(crate) fn may_wait(&self, now: Time, ino: InodeId, writes: impl FnOnce() -> usize) -> bool {
         self.failed_at.get(&ino).is_none_or(|at| now >= *at + SHORTAGE_GAP)
             || writes() <= WAITING_MAX
     }

@@ -1,4 +1,4 @@
-//! The unfinished pieces of each [stream](super::streams), in order.
+//! The unfinished pieces of each [stream](crate::calls::steps::streams), in order.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -43,14 +43,14 @@ impl WriteStream {
 /// See [`WriteStream::piece`].
 #[derive(Clone, Debug)]
 pub struct StreamPiece {
-    pub(super) position: Position,
-    pub(super) ino: InodeId,
-    pub(super) offset: u64,
-    pub(super) bytes: Bytes,
+    pub(crate) position: Position,
+    pub(crate) ino: InodeId,
+    pub(crate) offset: u64,
+    pub(crate) bytes: Bytes,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Position {
+pub(crate) struct Position {
     progress: Weak<Mutex<Progress>>,
     index: u64,
 }
@@ -60,7 +60,7 @@ impl Position {
         self.progress.ptr_eq(&other.progress) && self.index == other.index + 1
     }
 
-    pub(super) fn is_canceled(&self) -> bool {
+    pub(crate) fn is_canceled(&self) -> bool {
         self.progress.strong_count() == 0
     }
 
@@ -70,7 +70,7 @@ impl Position {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// The upload has not begun.
     Waiting,
     /// Uploading, committing, or about to retry.
@@ -79,24 +79,24 @@ pub(super) enum Stage {
     Ready(Time),
 }
 
-pub(super) struct Queued {
-    pub(super) call: CallId,
-    pub(super) position: Position,
-    pub(super) bytes: usize,
-    pub(super) stage: Stage,
+pub(crate) struct Queued {
+    pub(crate) call: CallId,
+    pub(crate) position: Position,
+    pub(crate) bytes: usize,
+    pub(crate) stage: Stage,
 }
 
 #[derive(Default)]
 pub(crate) struct Streams {
     /// None is empty, and everything before its first piece is committed.
-    pub(super) queues: Vec<VecDeque<Queued>>,
+    pub(crate) queues: Vec<VecDeque<Queued>>,
     /// The calls that must fail because an earlier piece has.
     pub(crate) failing: Vec<(CallId, Status)>,
 }
 
 impl Streams {
     /// Fails unless the previous piece is committed or queued.
-    pub(super) fn add(&mut self, piece: Queued) -> Result<(), Status> {
+    pub(crate) fn add(&mut self, piece: Queued) -> Result<(), Status> {
         let position = &piece.position;
         let precedes = |last: &Queued| position.follows(&last.position);
         if let Some(queue) = self.queues.iter_mut().find(|it| it.back().is_some_and(precedes)) {
@@ -119,7 +119,7 @@ impl Streams {
         queues.find_map(|(index, it)| Some((index, it.iter().position(|it| it.call == call)?)))
     }
 
-    pub(super) fn get_mut(&mut self, call: CallId) -> Option<&mut Queued> {
+    pub(crate) fn get_mut(&mut self, call: CallId) -> Option<&mut Queued> {
         self.find(call).map(|(queue, place)| &mut self.queues[queue][place])
     }
 

@@ -66,14 +66,12 @@ impl Calls {
             Err(status) => (vec![Err(status); calls.len()], Vec::new()),
         };
         for (call, outcome) in calls.into_iter().zip(outcomes) {
-            let Some(ino) = self.data.table.write_mut(call).map(|write| write.ino) else {
+            let Some(ino) = self.data.table.write(call).map(|write| write.ino) else {
                 continue;
             };
             let committed = attributes.iter().find(|committed| committed.ino == ino);
-            let replied = committed.map_or(OpReply::Done, |committed| OpReply::Written {
-                offset: 0,
-                attributes: *committed,
-            });
+            let replied = committed
+                .map_or(OpReply::Done, |&attributes| OpReply::Written { offset: 0, attributes });
             let finished = self.data.on_commit_outcome(cluster, call, outcome.map(|()| replied));
             self.finish_if_done(cluster, finished);
             if outcome.is_err() {

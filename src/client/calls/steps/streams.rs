@@ -11,11 +11,11 @@ use dfs_proto::time::Time;
 use dfs_proto::wire::namespace::WriteAt;
 
 use super::held_commits::merge;
-use super::machine::Write;
-use super::stream_queue::{Queued, Stage, StreamPiece};
 use crate::calls::Calls;
 use crate::calls::data_path::DataPath;
 use crate::calls::table::{Changed, Resume, Work};
+use crate::calls::write::machine::Write;
+use crate::calls::write::stream_queue::{Queued, Stage, StreamPiece};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Call;

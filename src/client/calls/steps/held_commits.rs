@@ -5,7 +5,7 @@
 //!   its data is due, unless something needs the file clean or memory or space is short.
 //! - Concurrent write-throughs of whole slots form a [`Group`]. Its members wait only for each
 //!   other's uploads, so a lone write is sent at once. So do the compactions of
-//!   [small files](crate::calls::compaction::small_files).
+//!   [small files](super::small_files).
 //! - Small write-throughs form a group if they are submitted together, like the modified parts of
 //!   a mapped page.
 
@@ -16,10 +16,10 @@ use dfs_proto::time::Time;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, Source};
 
-use super::held_queue::Group;
-use super::machine::{Write, with_condition};
 use crate::calls::Calls;
 use crate::calls::data_path::DataPath;
+use crate::calls::write::held_queue::Group;
+use crate::calls::write::machine::{Write, with_condition};
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::io::Timer;
@@ -105,7 +105,7 @@ impl DataPath {
 }
 
 /// Moves the contents of the write `op` into another, if they fit.
-pub(super) fn merge(into: &mut Op, op: &mut Op) -> bool {
+pub(crate) fn merge(into: &mut Op, op: &mut Op) -> bool {
     let (
         Op::Write { patches, chunks, kill_privileges, .. },
         Op::Write { patches: more, chunks: new, kill_privileges: kills, .. },

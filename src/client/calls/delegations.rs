@@ -10,8 +10,8 @@ use dfs_proto::wire::message::Response;
 use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{Op, QueryReply};
 
-use super::local::may_change;
-use super::local_attributes::{can_journal_attributes, can_journal_xattr};
+use super::journal::local::may_change;
+use super::journal::local_attributes::{can_journal_attributes, can_journal_xattr};
 use crate::calls::Calls;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
