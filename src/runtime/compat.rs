@@ -35,8 +35,6 @@ pub mod log_filter {
         ("dfs_client::calls::journal_flush", "dfs_client::calls::journal::flush"),
         ("dfs_client::calls::rewrites", "dfs_client::calls::steps::rewrite"),
         ("dfs_mount::embedded", "dfs_mount::process::embedded"),
-        ("dfs_mount::fs::kernel_cache::names", "dfs_mount::fs::names"),
-        ("dfs_mount::fs::name_checks", "dfs_mount::fs::names::checks"),
         ("dfs_mount::guard", "dfs_mount::process::abort_on_exit"),
         ("dfs_mount::mapped_space", "dfs_mount::fs::mmap::reservations"),
         ("dfs_mount::mounting", "dfs_mount::process::mounting"),

@@ -22,7 +22,7 @@ mod late_sizes;
 pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
-pub(crate) mod names;
+mod name_checks;
 mod ordering;
 pub(crate) mod profile;
 mod readers;
@@ -59,11 +59,11 @@ use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
 use failed_writes::FailedWrites;
 use grant_state::Grants;
+use kernel_cache::names::check_state::NameCheck;
+use kernel_cache::names::rename_race::RenameRaces;
 use mmap::barriers::{Barriers, Blocked, Pending};
 use mmap::diff::Diff;
 use mmap::writeback_queue::WritebackQueue;
-use names::check_state::NameCheck;
-use names::rename_race::RenameRaces;
 use recorder::Recorder;
 
 /// An action for the driver.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use dfs_proto::types::InodeId;
 
-use crate::fs::names::REMOVAL_MARKER_WAIT_MAX;
+use crate::fs::kernel_cache::REMOVAL_MARKER_WAIT_MAX;
 use crate::fuse::queue_watch::is_in_state;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);

@@ -11,7 +11,7 @@ use crate::fs::requests::{Handle, OpenMode, Request, Token, WriteKind};
 
 /// The cache-relevant details of an in-flight request.
 #[derive(Clone, Debug)]
-pub(crate) enum InFlight {
+pub(super) enum InFlight {
     Attributes,
     /// A lookup by number. For an inode that the kernel knows, it comes from a visit.
     Visit(InodeId),

@@ -31,10 +31,11 @@ mod file;
 mod files;
 mod grants;
 mod held;
-pub(super) mod in_flight;
+mod in_flight;
 mod inheritance;
 mod invalidations;
 mod listings;
+pub(super) mod names;
 pub(crate) mod notifications;
 mod page_use;
 mod refresh;
@@ -55,7 +56,6 @@ use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId, ROOT};
 
-use crate::fs::names::{NameEvent, Names};
 use crate::fs::profile::KernelProfile;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
 use acls::Acls;
@@ -68,12 +68,14 @@ use invalidations::{
     InvalidationId, InvalidationOutput, Invalidations, RecallConditions, RecallId,
 };
 use listings::Listings;
+use names::{NameEvent, Names};
 use notifications::{KernelTask, Notification, Notifications};
 use snap_dirs::SnapDirs;
 use span::Span;
 use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, CONGESTION_THRESHOLD, DrainScope, TRANSFERS_IN_A_ROW};
+pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX};
 pub use notifications::SizeExtension;
 pub(crate) use notifications::Visit;
 pub use ttl::Leases;

@@ -14,8 +14,8 @@ use super::file::{File, Source};
 use super::files::Released;
 use super::held::HeldReply;
 use super::in_flight::InFlight;
+use super::names::SentReply;
 use super::{CacheOutput, KernelCache, Leases, Timeout};
-use crate::fs::names::SentReply;
 use crate::fs::requests::{CachePolicy, ContentCache, Listing, Reply, Token};
 
 impl KernelCache {

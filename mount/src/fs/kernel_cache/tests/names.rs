@@ -1,7 +1,7 @@
 //! Recalls of dentries, and the replies that must not be cached because of names and ACLs.
 
 use super::*;
-use crate::fs::names::{DentryId, UNLOCKED_REPLY_WAIT};
+use crate::fs::kernel_cache::names::UNLOCKED_REPLY_WAIT;
 
 const DONE: [CacheOutput; 1] = [CacheOutput::RecallDone { id: 1 }];
 const ALL: Invalidation = Invalidation::Names { directory: ROOT };

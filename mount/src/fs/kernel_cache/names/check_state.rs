@@ -1,4 +1,4 @@
-//! The state of a reply that `checks.rs` holds.
+//! The state of a reply that `fs/name_checks.rs` holds.
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;

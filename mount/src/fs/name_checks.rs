@@ -1,6 +1,6 @@
 //! Holds the replies after which the kernel could act on an outdated name:
 //!
-//! - a directory's attributes, while a guarded dentry is stale (see `mod.rs`), or
+//! - a directory's attributes, while a guarded dentry is stale (see `kernel_cache/names`), or
 //!   while a thread without an ID could overtake the removal of old ones;
 //! - a file's attributes, while one of its names is being unlinked;
 //! - a lookup that finds an inode which the kernel has under an old name (see `rename_race`).
@@ -16,12 +16,12 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
-use super::check_state::{Marker, NameCheck};
-use super::rename_race::{Link, Lookup};
-use super::{DentryId, REMOVAL_MARKER_WAIT_MAX};
-use crate::fs::Fs;
-use crate::fs::call_owner::CallOwner;
-use crate::fs::requests::Reply;
+use super::Fs;
+use super::call_owner::CallOwner;
+use super::kernel_cache::names::check_state::{Marker, NameCheck};
+use super::kernel_cache::names::rename_race::{Link, Lookup};
+use super::kernel_cache::{DentryId, REMOVAL_MARKER_WAIT_MAX};
+use super::requests::Reply;
 
 /// How long the holder of the old parent's lock is given to release it. This covers a default
 /// period of CPU throttling. A rename back into the old parent has that lock, and waits in vain.
@@ -36,7 +36,7 @@ enum Verdict {
 
 impl Fs {
     /// Sends the reply once it is safe.
-    pub(crate) fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
+    pub(super) fn send_reply(&mut self, now: Time, token: u64, reply: Reply) {
         if !matches!(reply, Reply::Attributes(_) | Reply::Entry(_)) {
             return self.send_checked_reply(now, token, reply);
         }
@@ -47,7 +47,7 @@ impl Fs {
     }
 
     /// Reconsiders the held replies. Returns whether it sent any.
-    pub(crate) fn advance_name_checks(&mut self, now: Time) -> bool {
+    pub(super) fn advance_name_checks(&mut self, now: Time) -> bool {
         let mut has_sent = false;
         for (token, check) in std::mem::take(&mut self.name_checks) {
             has_sent |= self.advance_check(now, token, check);
@@ -199,7 +199,7 @@ impl Fs {
         }
     }
 
-    /// Waits until the directory's dentry under its old parent is gone; see `aliases.rs`.
+    /// Waits until the directory's dentry under its old parent is gone; see `names/aliases.rs`.
     fn check_alias(
         &mut self,
         now: Time,
@@ -246,7 +246,7 @@ impl Fs {
         check.is_querying
     }
 
-    pub(crate) fn on_name_verified(
+    pub(super) fn on_name_verified(
         &mut self,
         now: Time,
         token: u64,

@@ -9,20 +9,18 @@
 //! for the recall. Such a dentry is *guarded* instead. Linux checks a directory's permissions
 //! before it uses any of its dentries, and the attributes of a directory with unleased dentries get
 //! no TTL. So the mount sees a GETATTR first, and holds it if a guarded name has changed; see
-//! `checks.rs`. If that request has the lock itself, it waits until the dentry expires,
+//! `fs/name_checks.rs`. If that request has the lock itself, it waits until the dentry expires,
 //! which is why dentries have a short TTL.
 //!
-//! [`Names`] owns these records. `KernelCache` feeds it requests, replies and recalls, and it only
-//! queues notifications and events. [`checks`] is part of `Fs`: it holds replies, consults the
-//! records and [`rename_race`], and may query the cluster. Whether a removal is blocked or only
-//! late is for the driver to find out; see `fuse/removal_watch.rs`.
+//! This folder owns all state about names, including [`rename_race`], and only queues notifications
+//! and events. `fs/name_checks.rs` applies it to replies, because that needs the client. Whether a
+//! removal is blocked or only late is for the driver to find out; see `fuse/removal_watch.rs`.
 
 mod aliases;
-pub(super) mod check_state;
-mod checks;
+pub(crate) mod check_state;
 mod leased;
 mod recalls;
-pub(super) mod rename_race;
+pub(crate) mod rename_race;
 mod unleased;
 mod unlinks;
 
@@ -36,16 +34,16 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::RenameMode;
 
-use crate::fs::kernel_cache::Leases;
-use crate::fs::kernel_cache::in_flight::InFlight;
-use crate::fs::kernel_cache::notifications::{Notification, Notifications};
+use super::in_flight::InFlight;
+use super::notifications::{Notification, Notifications};
+use super::ttl::Leases;
 use crate::fs::requests::{CachePolicy, Reply, Request, Token};
 use aliases::Aliases;
 use leased::{Dentry, LeasedDentries, RETENTION, Renewal};
-use unleased::{Removal, Unleased, UnleasedDentries};
+use unleased::{Removal, UnleasedDentries};
 use unlinks::{Unlink, Unlinks};
 
-pub(super) use unleased::DentryId;
+pub(crate) use unleased::{DentryId, Unleased};
 
 /// How long a thread is given to apply a reply, where no lock and no later request shows that it
 /// has. This covers a default period of CPU throttling.
