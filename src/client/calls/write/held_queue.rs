@@ -1,4 +1,4 @@
-//! The commits that [`crate::calls::steps::held_commits`] is holding back, and the groups that they form.
+//! The commits that `steps/held_commits.rs` is holding back, and the groups that they form.
 
 use std::collections::BTreeSet;
 
