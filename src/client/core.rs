@@ -46,7 +46,7 @@ use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
 use crate::calls::Calls;
-use crate::calls::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
+use crate::calls::read::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
 use crate::calls::suspension::Salvage;
 use crate::calls::whole_chunks::DataCall;
 use crate::chunks::{Chunks, FetchReply};
@@ -231,7 +231,7 @@ impl Core {
     pub fn keep_exclusive_write(&mut self, now: Time, ino: InodeId) -> bool {
         let is_exclusive = self.has_exclusive_write(now, ino);
         if is_exclusive {
-            self.cluster.cache.delegations.update_write_state(ino, |state| state.is_pinned = true);
+            self.cluster.update_write_state(ino, |state| state.is_pinned = true);
         }
         is_exclusive
     }
@@ -572,10 +572,7 @@ impl Core {
             RequestPurpose::Report(ino) => cluster.on_reported(ino, result),
             RequestPurpose::Revocation(id) => cluster.on_revoked(id),
             RequestPurpose::ReturnWrite(ino) => {
-                cluster
-                    .cache
-                    .delegations
-                    .update_write_state(ino, |state| state.is_return_sent = false);
+                cluster.update_write_state(ino, |state| state.is_return_sent = false);
                 calls.data.writeback.on_write_returned(cluster, ino, result.is_ok())
             }
             RequestPurpose::Acquire => {
@@ -810,7 +807,7 @@ pub fn inspect_attributes(
 }
 
 /// Submits a write within one slot that changes only the bytes in which it differs from `twin`.
-/// See `calls/merges.rs` for its errors.
+/// See `calls/write/page_merges.rs` for its errors.
 pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: Bytes) {
     if core.cluster.io.is_terminated() {
         return core.submit(now, token, call);

@@ -22,13 +22,11 @@ mod late_sizes;
 pub(crate) mod ledger;
 mod max_replicas;
 pub mod mmap;
-mod name_check_state;
 mod name_checks;
 mod ordering;
 pub(crate) mod profile;
 mod readers;
 pub(crate) mod recorder;
-mod rename_race;
 pub(crate) mod request_state;
 pub mod requests;
 mod routing;
@@ -61,12 +59,12 @@ use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
 use failed_writes::FailedWrites;
 use grant_state::Grants;
+use kernel_cache::names::check_state::NameCheck;
+use kernel_cache::names::rename_race::RenameRaces;
 use mmap::barriers::{Barriers, Blocked, Pending};
 use mmap::diff::Diff;
 use mmap::writeback_queue::WritebackQueue;
-use name_check_state::NameCheck;
 use recorder::Recorder;
-use rename_race::RenameRaces;
 
 /// An action for the driver.
 #[derive(Debug)]

@@ -18,9 +18,9 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::Fs;
 use super::call_owner::CallOwner;
+use super::kernel_cache::names::check_state::{Marker, NameCheck};
+use super::kernel_cache::names::rename_race::{Link, Lookup};
 use super::kernel_cache::{DentryId, REMOVAL_MARKER_WAIT_MAX};
-use super::name_check_state::{Marker, NameCheck};
-use super::rename_race::{Link, Lookup};
 use super::requests::Reply;
 
 /// How long the holder of the old parent's lock is given to release it. This covers a default

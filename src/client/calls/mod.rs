@@ -1,43 +1,34 @@
 //! Executes application calls: starts each one, defers it while it depends on other work, and
 //! delivers its result exactly once.
 //!
-//! The call table holds the state of each call in progress, and the [data path](data_path) drives
-//! the calls that move file data. This module also starts writeback and returns write delegations,
-//! because calls wait for both.
+//! The call [`table`] holds the state of each call in progress. This module also starts writeback
+//! and returns write delegations, because calls wait for both.
+//!
+//! | folder | job |
+//! | --- | --- |
+//! | [`compaction`] | when to store fragmented slots again |
+//! | [`read`] | reads, read-ahead and prefetching |
+//! | [`mod@write`] | uploads and commits |
+//! | [`rewrites`] | overwrites in a full cluster |
+//! | [`journal`] | metadata changes under write delegations |
+//! | [`steps`] | drives the first four, which do not know the call table |
+//!
+//! A folder imports only from those listed before it.
 
-pub(crate) mod compaction;
+mod compaction;
 mod data_path;
 mod delegations;
-pub(crate) mod extents;
-mod group_commit;
-mod hashing;
-mod held_commits;
-mod journal_flush;
-mod journaled_data;
-mod local;
-mod local_attributes;
-mod merges;
-mod overwrites;
-pub(crate) mod patches;
-pub(crate) mod prefetch;
-mod progress;
+mod journal;
 mod range;
 pub(crate) mod read;
-mod read_ahead;
-mod rewrite_plan;
-mod rewrite_queue;
+mod recall_progress;
 mod rewrites;
-mod small_files;
-mod space_waits;
-mod splits;
-pub(crate) mod stream_queue;
-mod streams;
+mod steps;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
 pub(crate) mod whole_chunks;
 pub(crate) mod write;
-mod write_groups;
 
 use bytes::Bytes;
 use dfs_proto::level::Needs;
@@ -51,16 +42,16 @@ use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Request, Response, StatusReport};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLock, WriteAt};
 
-use self::compaction::CompactionPlanner;
+use self::compaction::overwritten_slots::Attempt;
+use self::compaction::planner::CompactionPlanner;
 use self::data_path::{DataPath, Finished};
-use self::extents::ExtentMap;
-use self::local::{WaitReason, directories_to_return};
-use self::merges::MergeStep;
-use self::overwrites::Attempt;
+use self::journal::local::{WaitReason, directories_to_return};
 use self::range::RangeWork;
+use self::read::extents::ExtentMap;
+use self::read::prefetch::{prefetch_listings, prefetch_xattrs};
 use self::table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
-use self::write::WritePurpose;
-use crate::calls::prefetch::{prefetch_listings, prefetch_xattrs};
+use self::write::machine::{Failure, WritePurpose};
+use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -142,7 +133,7 @@ impl Calls {
         cluster.complete_call(token, Ok(Reply::Query(QueryReply::Done)));
     }
 
-    /// Like [`Self::submit`], for a write that is a [merge](merges).
+    /// Like [`Self::submit`], for a write that is a [merge](write::page_merges).
     pub(crate) fn submit_merge(
         &mut self,
         cluster: &mut Cluster,
@@ -275,14 +266,10 @@ impl Calls {
                 return self.defer_for(cluster, new, files, Resume::Begin, purpose);
             }
         }
+        let caller = Caller::application(id, token);
         match call {
             Call::Op(op) => {
-                self.data.register_change(
-                    cluster,
-                    Caller::application(id, token),
-                    Changed::by_op(&op),
-                    Work::Request,
-                );
+                self.data.register_change(cluster, caller, Changed::by_op(&op), Work::Request);
                 self.data.note_truncation(cluster, &op);
                 cluster.send_op_for_call(op, id);
             }
@@ -295,11 +282,7 @@ impl Calls {
             Call::Locate { ino, range } => {
                 let mut map = ExtentMap::new(ino, range);
                 let query = map.next_query(None, 0);
-                self.data.register_call(
-                    cluster,
-                    Caller::application(id, token),
-                    Work::Locate(Box::new(map)),
-                );
+                self.data.register_call(cluster, caller, Work::Locate(Box::new(map)));
                 cluster.query(query, RequestPurpose::Call(id));
             }
             Call::Write { .. } => self.begin_write(cluster, Submitted { id, token, call }),
@@ -314,12 +297,7 @@ impl Calls {
                     Ok(work) => {
                         let step = work.next();
                         let work = Work::Range(Box::new(work));
-                        self.data.register_change(
-                            cluster,
-                            Caller::application(id, token),
-                            changed,
-                            work,
-                        );
+                        self.data.register_change(cluster, caller, changed, work);
                         let finished = self.data.on_range_step(cluster, id, step);
                         self.finish_if_done(cluster, finished);
                     }
@@ -344,11 +322,7 @@ impl Calls {
             Call::EndSession => self.data.end_session(cluster, id, token),
             Call::Status(address) => {
                 let target = address.map_or(Target::Leader, node_at);
-                self.data.register_call(
-                    cluster,
-                    Caller::application(id, token),
-                    Work::Status { first: None },
-                );
+                self.data.register_call(cluster, caller, Work::Status { first: None });
                 cluster.send_request(Request::Status, target, RequestPurpose::Call(id));
             }
             Call::ClusterTime => {
@@ -538,16 +512,7 @@ impl Calls {
         if let Some(running) = self.data.table.get_mut(id) {
             running.work = Work::Status { first: Some(report) };
         }
-        let target = Target::Node(leader);
-        let timeout = cluster.io.config.timing.attempt;
-        let Cluster { io, requests, .. } = cluster;
-        requests.send_request_within(
-            io,
-            Request::Status,
-            target,
-            RequestPurpose::Call(id),
-            timeout,
-        );
+        cluster.send_briefly(Request::Status, Target::Node(leader), RequestPurpose::Call(id));
     }
 
     /// Called when a call's retry is due or its deadline has passed.
@@ -594,7 +559,10 @@ impl Calls {
     }
 
     pub(crate) fn on_transfer(&mut self, cluster: &mut Cluster, transfer: Transfer) {
-        let finished = self.data.on_transfer(cluster, transfer);
+        let finished = match transfer {
+            Transfer::Fetched(fetched) => self.data.on_fetched(cluster, fetched),
+            Transfer::Uploaded(uploaded) => self.data.on_uploaded(cluster, uploaded),
+        };
         self.finish_if_done(cluster, finished);
     }
 
@@ -649,7 +617,7 @@ impl Calls {
                 return self.on_slots_read(cluster, &read.map, result);
             }
             Work::Read(_) | Work::Request if self.data.rewrites.file_of(id).is_some() => {
-                return self.on_rewrite_result(cluster, id, result);
+                return self.on_rewrite_result(cluster, id, result.map_err(Failure::Other));
             }
             // This internal read fetched a file's existing data, to fill the gaps between short
             // dirty ranges before writeback.
@@ -931,7 +899,7 @@ impl Calls {
     pub(crate) fn return_write_delegation(&mut self, cluster: &mut Cluster, ino: InodeId) {
         cluster.cache.end_directory_delegation(ino);
         if !cluster.write_state(ino).is_returning {
-            cluster.cache.delegations.update_write_state(ino, |state| state.is_returning = true);
+            cluster.update_write_state(ino, |state| state.is_returning = true);
             self.data.locks.publish(cluster, ino);
         }
         if !cluster.io.has_injected_bug(InjectedBug::FlushForgotten) {

@@ -8,7 +8,7 @@ use dfs_proto::types::{Attributes, ByteRange, InodeId};
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{AllocateMode, Op, OpReply, Query, QueryReply};
 
-use super::compaction::CompactionPlanner;
+use super::compaction::planner::CompactionPlanner;
 use crate::interface::{Call, Reply};
 use crate::requests::RETRIES_MAX;
 
@@ -64,15 +64,12 @@ impl RangeWork {
                 RangeStep::Change(Op::Allocate { ino, range, mode, kill_privileges })
             }
             Call::Copy { from, from_offset, to, to_offset, length, kill_privileges } => {
-                let from_offset = from_offset + done;
-                let to_offset = to_offset + done;
-                let length = length - done;
                 RangeStep::Change(Op::Copy {
                     from,
-                    from_offset,
+                    from_offset: from_offset + done,
                     to,
-                    to_offset,
-                    length,
+                    to_offset: to_offset + done,
+                    length: length - done,
                     kill_privileges,
                 })
             }
@@ -112,8 +109,7 @@ impl RangeWork {
 
     /// The result so far, or `None` before the first reply.
     fn reply(&self) -> Option<Reply> {
-        let done = self.done;
-        let inline = self.inline;
+        let RangeWork { done, inline, .. } = *self;
         self.attributes
             .map(|attributes| Reply::Op(OpReply::AllocatedOrCopied { done, inline, attributes }))
     }

@@ -6,11 +6,10 @@ use dfs_proto::types::{ByteRange, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source};
 
 use super::Calls;
-use super::patches::{Content, Piece};
-use super::read::Read;
-use super::stream_queue::StreamPiece;
-use super::table::Work;
-use super::write::WritePurpose;
+use super::read::machine::Read;
+use super::write::machine::{Reorganize, WritePurpose};
+use super::write::patches::{Content, Piece};
+use super::write::stream_queue::StreamPiece;
 use crate::cluster::Cluster;
 use crate::ids::{Caller, Token};
 use crate::interface::Call;
@@ -66,9 +65,7 @@ impl Calls {
                 self.finish_if_done(cluster, finished);
             }
             DataCall::ReadChunk { ino, offset } => {
-                let mut read = Box::new(Read::whole_chunk(ino, offset));
-                read.query_extents(cluster, caller.id, None);
-                self.data.register_call(cluster, caller, Work::Read(read));
+                self.data.read_current(cluster, caller, Read::whole_chunk(ino, offset));
             }
             DataCall::WriteExtents { ino, patches, chunk } => {
                 let pieces = patches.into_iter().map(|it| piece(it, chunk.clone())).collect();
@@ -76,7 +73,7 @@ impl Calls {
                 let id = caller.id;
                 let finished = self.data.write(cluster, caller, ino, purpose, pieces);
                 if let Some(write) = self.data.table.write_mut(id) {
-                    write.keeps_layout = true;
+                    write.reorganize = Reorganize::Never;
                 }
                 self.finish_if_done(cluster, finished);
             }

@@ -35,7 +35,7 @@ mod in_flight;
 mod inheritance;
 mod invalidations;
 mod listings;
-mod names;
+pub(super) mod names;
 pub(crate) mod notifications;
 mod page_use;
 mod refresh;
@@ -75,7 +75,7 @@ use span::Span;
 use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, CONGESTION_THRESHOLD, DrainScope, TRANSFERS_IN_A_ROW};
-pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX, Unleased};
+pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX};
 pub use notifications::SizeExtension;
 pub(crate) use notifications::Visit;
 pub use ttl::Leases;

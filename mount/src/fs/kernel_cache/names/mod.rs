@@ -11,10 +11,16 @@
 //! no TTL. So the mount sees a GETATTR first, and holds it if a guarded name has changed; see
 //! `fs/name_checks.rs`. If that request has the lock itself, it waits until the dentry expires,
 //! which is why dentries have a short TTL.
+//!
+//! This folder owns all state about names, including [`rename_race`], and only queues notifications
+//! and events. `fs/name_checks.rs` applies it to replies, because that needs the client. Whether a
+//! removal is blocked or only late is for the driver to find out; see `fuse/removal_watch.rs`.
 
 mod aliases;
+pub(crate) mod check_state;
 mod leased;
 mod recalls;
+pub(crate) mod rename_race;
 mod unleased;
 mod unlinks;
 

@@ -15,11 +15,10 @@ use dfs_proto::wire::namespace::{
     CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WriteIf, WritebackCommit,
 };
 
-use super::compaction::CompactionPlanner;
 use super::hashing::HashQueue;
-use super::patches::{Content, Piece, WritePart, extend_parts};
-use super::rewrite_plan::{REWRITE_SLOTS_MAX, Scope};
-use super::write_groups::Group;
+use super::held_queue::Group;
+use super::patches::{CommitState, Content, Piece, WritePart, extend_parts};
+use crate::calls::compaction::planner::CompactionPlanner;
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
 use crate::requests::RETRIES_MAX;
@@ -34,7 +33,7 @@ const THROTTLE_MAX: Duration = Duration::from_millis(250);
 pub(crate) enum WritePurpose {
     /// The application waits for the commit.
     WriteThrough { kill_privileges: bool },
-    /// Replaces chunks in a full cluster. See [`super::rewrites`].
+    /// Replaces chunks in a full cluster. See [`crate::calls::rewrites`].
     Rewrite { condition: WriteCondition, kill_privileges: bool },
     /// Commits buffered writes.
     Writeback(CommitOptions),
@@ -42,7 +41,7 @@ pub(crate) enum WritePurpose {
     /// `waiting_call`.
     Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
     /// Compacts a file of this version as part of a batch, and is never retried. See
-    /// [`super::small_files`].
+    /// [`crate::calls::steps::small_files`].
     SmallFile(LayoutVersion),
 }
 
@@ -59,6 +58,20 @@ pub(crate) enum WriteStep {
     /// slot, whose index is not known here.
     Compact(Option<u64>),
     Fail(Status),
+}
+
+/// Why a write has failed. `Status::Full` has a different meaning for each kind of commit, whether
+/// the leader sends it or the client foresees it. In reply to an upload, it means that one node is
+/// full; [`crate::chunks`] handles that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failure {
+    /// An overwrite does not fit beside the old data.
+    NeedsRewrite,
+    /// A rewrite does not free enough, perhaps because other slots use its chunks.
+    NeedsSplit,
+    /// Those chunks cannot be split, so the rewrite must replace fewer; see [`Scope`].
+    NeedsSmallerScope,
+    Other(Status),
 }
 
 /// How much to redo after a refused commit.
@@ -85,17 +98,45 @@ pub(crate) struct Committed {
     pub(crate) reply: Option<Result<OpReply, Status>>,
 }
 
+/// Maximum number of slots in one rewrite. Nodes hold them twice until the commit.
+pub(crate) const REWRITE_SLOTS_MAX: u64 = 2;
+
+/// Which chunks of its slots a rewrite replaces. Replacing more leaves fewer records, but is
+/// refused if one of them stays in use elsewhere.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Scope {
+    /// Also fills the holes within pages, as a compaction does.
+    #[default]
+    All,
+    /// Those that are overwritten, and those of which the slots use every byte.
+    WholeChunks,
+    Overwritten,
+    /// Likewise, and without other writes, one of which may overwrite shared data.
+    Alone,
+}
+
 /// What is needed to start a write-through again.
-#[derive(Debug)]
-pub(super) struct Original {
-    pub(super) at: WriteAt,
-    pub(super) bytes: Bytes,
-    pub(super) kill_privileges: bool,
+#[derive(Clone, Debug)]
+pub(crate) struct Original {
+    pub(crate) at: WriteAt,
+    pub(crate) bytes: Bytes,
+    pub(crate) kill_privileges: bool,
     /// Length of the prefix of `bytes` that has been committed.
-    pub(super) committed: usize,
+    pub(crate) committed: usize,
     /// Number of rewrites that have failed.
-    pub(super) failures: u32,
-    pub(super) scope: Scope,
+    pub(crate) failures: u32,
+    pub(crate) scope: Scope,
+}
+
+/// How this client may reorganize the slots that a write changes.
+#[derive(Debug)]
+pub(crate) enum Reorganize {
+    /// The extents stay as they are written.
+    Never,
+    /// It may compact them after the commit.
+    Compact,
+    /// If the cluster is full, the write may also turn into a [rewrite](crate::calls::rewrites).
+    CompactOrRewrite(Original),
 }
 
 /// A write in progress.
@@ -104,24 +145,21 @@ pub(crate) struct Write {
     pub(crate) ino: InodeId,
     pub(crate) purpose: WritePurpose,
     /// Set until the first attempt is sent, if that may share a request.
-    pub(super) group: Option<Group>,
+    pub(crate) group: Option<Group>,
     /// Pieces that are waiting for their chunks to be hashed. They are then appended to `parts`.
-    pub(super) hashing: HashQueue,
+    pub(crate) hashing: HashQueue,
     parts: VecDeque<WritePart>,
     retry: Retry,
     pub(crate) retries: u32,
-    /// Set if the write can turn into a [rewrite](super::rewrites).
-    pub(super) original: Option<Original>,
+    pub(crate) reorganize: Reorganize,
     /// Whether an upload has failed for lack of space, even with a grant.
-    pub(super) found_nodes_full: bool,
+    pub(crate) found_nodes_full: bool,
     /// The offset of the first patch.
     offset: Option<u64>,
     /// The bytes that this write counts toward the client's limit on write-throughs in progress.
     pub(crate) bytes_counted: usize,
     /// Whether a commit returned the write delegation, or may have.
     pub(crate) returned: bool,
-    /// Whether the written extents are exempt from compaction by this client.
-    pub(super) keeps_layout: bool,
     /// Whether a compaction that this write waited for ran out of space.
     no_space_to_compact: bool,
     /// Slots to compact before the next attempt, after the one that is being compacted.
@@ -145,12 +183,14 @@ impl Write {
             parts: VecDeque::new(),
             retry: Retry::Commit,
             retries: 0,
-            original: None,
+            reorganize: match purpose {
+                WritePurpose::Rewrite { .. } => Reorganize::Never,
+                _ => Reorganize::Compact,
+            },
             found_nodes_full: false,
             offset: None,
             bytes_counted: 0,
             returned: false,
-            keeps_layout: matches!(purpose, WritePurpose::Rewrite { .. }),
             no_space_to_compact: false,
             slots_to_compact: Vec::new(),
             failed: None,
@@ -159,20 +199,32 @@ impl Write {
     }
 
     /// Whether the leader should ask for a rewrite instead of using its last headroom.
-    pub(super) fn can_rewrite(&self) -> bool {
-        self.original.as_ref().is_some_and(|original| original.failures == 0)
+    pub(crate) fn can_rewrite(&self) -> bool {
+        matches!(self.reorganize, Reorganize::CompactOrRewrite(Original { failures: 0, .. }))
     }
 
-    /// Abandons the remaining commits if a rewrite may overcome this failure. The write is then
-    /// idle until it is finished or gets new pieces.
-    pub(super) fn take_for_rewrite(
-        &mut self,
-        failure: Status,
-        session: &mut Session,
-    ) -> Option<Original> {
+    /// Translates the status with which this write has failed.
+    pub(crate) fn failure(&self, status: Status) -> Failure {
+        // The leader would have answered `Full` if a rewrite could help.
         let is_growth = self.can_rewrite() && !self.found_nodes_full && !self.no_space_to_compact;
-        let may_help = failure == Status::Full || failure == Status::NoSpace && !is_growth;
-        let original = self.original.take_if(|_| may_help)?;
+        match (status, self.purpose) {
+            (Status::Full, WritePurpose::Rewrite { condition, .. }) => match condition {
+                WriteCondition::Split(_) => Failure::NeedsSmallerScope,
+                _ => Failure::NeedsSplit,
+            },
+            (Status::Full, _) => Failure::NeedsRewrite,
+            (Status::NoSpace, WritePurpose::WriteThrough { .. }) if !is_growth => {
+                Failure::NeedsRewrite
+            }
+            _ => Failure::Other(status),
+        }
+    }
+
+    /// Abandons the remaining commits if the write may turn into a rewrite. It is then idle until
+    /// it is finished or gets new pieces.
+    pub(crate) fn take_for_rewrite(&mut self, session: &mut Session) -> Option<Original> {
+        let Reorganize::CompactOrRewrite(original) = &self.reorganize else { return None };
+        let original = original.clone();
         self.uploads().for_each(|upload| session.close_upload(upload));
         let offset = if let WriteAt::Offset(at) = original.at { Some(at) } else { self.offset };
         *self = Write {
@@ -184,7 +236,7 @@ impl Write {
     }
 
     /// Joins the [`Group`] that suits a write of just these pieces, if any.
-    pub(super) fn join_group(&mut self, pieces: &[Piece]) {
+    pub(crate) fn join_group(&mut self, pieces: &[Piece]) {
         if let WritePurpose::WriteThrough { .. } = self.purpose
             && let [Piece { at: WriteAt::Offset(offset), length, content }] = pieces
         {
@@ -226,30 +278,33 @@ impl Write {
     }
 
     /// Whether the next commit is a writeback's last so far, and could take more chunks.
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         matches!(self.purpose, WritePurpose::Writeback(_))
             && self.failed.is_none()
             && self.parts.len() == 1
             && self.parts.iter().all(|part| {
-                !part.was_sent
+                part.state == CommitState::Unsent
                     && part.chunks.len() < limits::WRITE_CHUNKS_MAX
                     && part.patches.len() < limits::WRITE_PATCHES_MAX
             })
     }
 
     /// Whether all that is left is the first attempt of one commit, which needs no grant.
-    pub(super) fn can_share_commit(&self) -> bool {
-        let is_plain =
-            |part: &WritePart| !part.was_sent && part.chunks.iter().all(|it| !it.needs_grant);
+    pub(crate) fn can_share_commit(&self) -> bool {
+        let is_plain = |part: &WritePart| {
+            part.state == CommitState::Unsent && part.chunks.iter().all(|it| !it.needs_grant)
+        };
         self.is_ready() && self.is_last_part() && self.parts.iter().all(is_plain)
     }
 
-    /// Makes the commit ready again, after the request that it shared was refused.
-    pub(super) fn withdraw_commit(&mut self) {
-        self.parts.iter_mut().for_each(|part| part.committing = false);
+    /// Makes the commit ready again, after its request was refused.
+    pub(crate) fn withdraw_commit(&mut self) {
+        if self.is_committing() {
+            self.parts[0].state = CommitState::Refused;
+        }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.parts.is_empty() && self.hashing.is_empty()
     }
 
@@ -284,14 +339,13 @@ impl Write {
 
     /// Whether a commit is in flight.
     pub(crate) fn is_committing(&self) -> bool {
-        self.parts.front().is_some_and(|part| part.committing)
+        self.parts.front().is_some_and(|part| part.state == CommitState::InFlight)
     }
 
     /// Whether the next commit can be sent, because all its uploads are acknowledged.
     pub(crate) fn is_ready(&self) -> bool {
-        self.parts.front().is_some_and(|part| {
-            !part.committing && part.chunks.iter().all(|chunk| chunk.claim.is_some())
-        })
+        let is_uploaded = |part: &WritePart| part.chunks.iter().all(|chunk| chunk.claim.is_some());
+        !self.is_committing() && self.parts.front().is_some_and(is_uploaded)
     }
 
     /// Whether the next commit may be pipelined behind the journal batch that it depends on. In two
@@ -320,13 +374,13 @@ impl Write {
     pub(crate) fn next_commit(&mut self, returns_right: bool) -> Option<Op> {
         let op = self.peek_commit(returns_right)?;
         let part = self.parts.front_mut()?;
-        (part.committing, part.was_sent) = (true, true);
+        part.state = CommitState::InFlight;
         part.returns_right = returns_right;
         Some(op)
     }
 
     /// Like [`Self::next_commit`], but does not record the commit as sent.
-    pub(super) fn peek_commit(&self, returns_right: bool) -> Option<Op> {
+    pub(crate) fn peek_commit(&self, returns_right: bool) -> Option<Op> {
         let ino = self.ino;
         let part = self.parts.front().filter(|_| self.is_ready())?;
         let patches = part.patches.clone();
@@ -370,7 +424,7 @@ impl Write {
             session.close_upload(chunk.upload_id);
         }
         (self.retries, self.retry, self.throttled_since) = (0, Retry::Commit, None);
-        if let Some(original) = &mut self.original {
+        if let Reorganize::CompactOrRewrite(original) = &mut self.reorganize {
             original.committed += part.patches.iter().map(|it| it.length as usize).sum::<usize>();
         }
         // Success supersedes the uncertain outcomes of earlier attempts.
@@ -416,8 +470,8 @@ impl Write {
         planner: &mut CompactionPlanner,
         session: &mut Session,
     ) -> WriteStep {
+        self.withdraw_commit();
         let Some(part) = self.parts.front_mut() else { return WriteStep::Fail(status) };
-        part.committing = false;
         // After these three errors, the commit may have been applied and so have returned the
         // delegation. Any other error guarantees that the commit was not applied.
         self.returned |= part.returns_right
@@ -447,12 +501,13 @@ impl Write {
             };
             return WriteStep::Fail(if no_space { Status::NoSpace } else { status });
         }
+        let may_rewrite = matches!(self.reorganize, Reorganize::CompactOrRewrite(_));
         let has_inline = part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_)));
         match status {
             Status::MissingReceipts if part.chunks.iter().any(|chunk| chunk.needs_grant) => {
                 let bytes: u64 = part.chunks.iter().map(|chunk| chunk.bytes.len() as u64).sum();
                 // Full nodes cannot hold a large overwrite beside the old data.
-                if bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES && self.original.is_some() {
+                if bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES && may_rewrite {
                     return WriteStep::Fail(Status::Full);
                 }
                 self.retry = Retry::MissingReplicas;
@@ -485,7 +540,7 @@ impl Write {
                 WriteStep::Store(inline_to_chunks(part, session))
             }
             // One rewrite serves all writes that wait for the slot, and they drop their uploads.
-            Status::Busy if self.original.is_some() && planner.are_nodes_full(now) => {
+            Status::Busy if may_rewrite && planner.are_nodes_full(now) => {
                 WriteStep::Fail(Status::Full)
             }
             Status::Busy => {
@@ -536,11 +591,9 @@ impl Write {
             // Early retries reuse the acknowledgments. A node may be wrong about what it holds, so
             // later ones upload all replicas again.
             let receipts = if from_scratch { Vec::new() } else { claim.receipts };
-            let hash = chunk.hash;
-            let bytes = chunk.bytes.clone();
-            let upload_id = chunk.upload_id;
+            let new = NewChunk::new(chunk.hash, chunk.bytes.clone(), chunk.upload_id);
             let is_granted = chunk.needs_grant && self.retry == Retry::MissingReplicas;
-            chunks.push(NewChunk { receipts, is_granted, ..NewChunk::new(hash, bytes, upload_id) });
+            chunks.push(NewChunk { receipts, is_granted, ..new });
         }
         chunks
     }
@@ -552,7 +605,7 @@ impl Write {
 }
 
 /// Turns an `Op::Write` into an `Op::WriteIf`, if that makes a difference.
-pub(super) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
+pub(crate) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: bool) -> Op {
     match op {
         Op::Write { ino, patches, chunks, kill_privileges }
             if can_rewrite || condition != WriteCondition::None =>
@@ -583,7 +636,7 @@ fn inline_to_chunks(part: &mut WritePart, session: &mut Session) -> Vec<NewChunk
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::calls::patches::plan;
+    use crate::calls::write::patches::plan;
     use crate::metadata::delegations::blank_for_test;
     use dfs_proto::types::{NodeId, SessionId};
     use dfs_proto::wire::namespace::ChunkClaim;

@@ -1,14 +1,5 @@
-//! Overwrites in a full cluster. A partial overwrite normally adds a chunk and keeps the old one
-//! until a compaction. If there is no space for that, the leader refuses it with `Full`, and the
-//! client *rewrites* the slot: it reads it, applies all writes that wait for it, and commits the
-//! result on condition that the slot is unchanged. That frees as much space as it takes, unless
-//! a chunk stays in use elsewhere. In that case, the client [splits](super::splits) the overwritten
-//! chunks that other slots use, and tries again with a smaller [`Scope`].
-//!
-//! A rewrite covers up to two slots, so that writes of up to 1 MiB stay atomic. Each file has one
-//! at a time. A write that cannot be rewritten is repeated as it is, and the leader then admits it
-//! if at all possible: an append, a write next to lost data, or one that keeps losing
-//! the race for its slot.
+//! Executes the steps of [rewrites](crate::calls::rewrites): overwrites in a full cluster. Writes
+//! enter at [`DataPath::on_write_failed`].
 
 use std::ops::Range;
 
@@ -19,15 +10,15 @@ use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{OpReply, WriteAt};
 
-use super::Calls;
-use super::data_path::{DataPath, Finished};
-use super::extents::ExtentMap;
-use super::read::Read;
-use super::rewrite_plan::{Scope, Selection, plan_rewrite, select_chunks, select_ranges};
-use super::rewrite_queue::{Member, Rewrite, Rewrites};
-use super::splits::{SplitStep, Splits};
-use super::table::Work;
-use super::write::{Write, WritePurpose};
+use crate::calls::Calls;
+use crate::calls::data_path::{DataPath, Finished};
+use crate::calls::read::extents::ExtentMap;
+use crate::calls::read::machine::Read;
+use crate::calls::rewrites::chunk_splits::{SplitStep, Splits};
+use crate::calls::rewrites::plan::{Selection, plan_rewrite, select_chunks, select_ranges};
+use crate::calls::rewrites::queue::{Member, Rewrite, Rewrites};
+use crate::calls::table::Work;
+use crate::calls::write::machine::{Failure, Scope, Write, WritePurpose};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Reply;
@@ -54,7 +45,11 @@ impl DataPath {
             return Some((call, Err(status)));
         }
         let write = self.table.write_mut(call)?;
-        let Some(original) = write.take_for_rewrite(status, &mut cluster.requests.session) else {
+        let original = match write.failure(status) {
+            Failure::NeedsRewrite => write.take_for_rewrite(&mut cluster.requests.session),
+            _ => None,
+        };
+        let Some(original) = original else {
             if status == Status::NoSpace
                 && matches!(write.purpose, WritePurpose::WriteThrough { .. })
             {
@@ -144,7 +139,7 @@ impl DataPath {
 }
 
 impl Calls {
-    pub(super) fn on_slots_read(
+    pub(crate) fn on_slots_read(
         &mut self,
         cluster: &mut Cluster,
         map: &ExtentMap,
@@ -166,7 +161,7 @@ impl Calls {
     }
 
     /// Handles the end of a write of slots, or of a split.
-    pub(super) fn on_rewrite_committed(
+    pub(crate) fn on_rewrite_committed(
         &mut self,
         cluster: &mut Cluster,
         call: CallId,
@@ -186,21 +181,21 @@ impl Calls {
             }
             Err(_) => {}
         }
-        self.on_rewrite_result(cluster, call, result);
+        self.on_rewrite_result(cluster, call, result.map_err(|status| write.failure(status)));
     }
 
     /// Handles the result of any step after the slots were read, and starts the next.
-    pub(super) fn on_rewrite_result(
+    pub(crate) fn on_rewrite_result(
         &mut self,
         cluster: &mut Cluster,
         call: CallId,
-        result: Result<Reply, Status>,
+        result: Result<Reply, Failure>,
     ) {
         let Some(ino) = self.data.rewrites.file_of(call) else { return };
         let rewrite = self.data.rewrites.running.get_mut(&ino).expect("it was just found");
         let step = match result {
             _ if rewrite.splits.is_running() => rewrite.splits.on_result(result),
-            Err(Status::Full) => rewrite.splits.next_chunk(),
+            Err(Failure::NeedsSplit) => rewrite.splits.next_chunk(),
             _ => return self.end_rewrite(cluster, ino, result),
         };
         rewrite.call = cluster.io.next_id();
@@ -211,20 +206,18 @@ impl Calls {
                 self.data.register_call(cluster, caller, Work::Request);
             }
             SplitStep::Read(offset) => {
-                let mut read = Box::new(Read::whole_chunk(ino, offset));
-                read.query_extents(cluster, caller.id, None);
-                self.data.register_call(cluster, caller, Work::Read(read));
+                self.data.read_current(cluster, caller, Read::whole_chunk(ino, offset));
             }
             SplitStep::Write(condition, pieces) => {
                 let purpose = WritePurpose::Rewrite { condition, kill_privileges: false };
                 let finished = self.data.write(cluster, caller, ino, purpose, pieces);
                 self.finish_if_done(cluster, finished);
             }
-            SplitStep::Done(status) => self.end_rewrite(cluster, ino, Err(status)),
+            SplitStep::Done(failure) => self.end_rewrite(cluster, ino, Err(failure)),
         }
     }
 
-    fn end_rewrite(&mut self, cluster: &mut Cluster, ino: InodeId, result: Result<Reply, Status>) {
+    fn end_rewrite(&mut self, cluster: &mut Cluster, ino: InodeId, result: Result<Reply, Failure>) {
         let rewrites = &mut self.data.rewrites;
         let Some(Rewrite { mut members, splits, .. }) = rewrites.running.remove(&ino) else {
             return;
@@ -232,6 +225,7 @@ impl Calls {
         if splits.has_changed() {
             members.iter_mut().for_each(|member| member.original.scope = Scope::WholeChunks);
         }
+        let can_narrow = members.iter().all(|member| member.original.scope < Scope::Alone);
         let may_succeed = match result {
             Ok(Reply::Op(OpReply::Written { attributes, .. })) => {
                 for mut member in members {
@@ -248,19 +242,24 @@ impl Calls {
                 }
                 return self.continue_rewrites(cluster);
             }
-            Err(Status::Full) if members.iter().all(|it| it.original.scope < Scope::Alone) => {
+            Err(Failure::NeedsSmallerScope) if can_narrow => {
                 for Member { original, .. } in &mut members {
                     let is_narrow = original.scope == Scope::Overwritten;
                     original.scope = if is_narrow { Scope::Alone } else { Scope::Overwritten };
                 }
                 true
             }
-            Err(Status::Conflict | Status::MissingReceipts) => true,
-            Err(Status::Full | Status::NoSpace | Status::QuotaExceeded | Status::Damaged) => false,
+            Err(Failure::NeedsSmallerScope) => false,
+            Err(Failure::Other(Status::Conflict | Status::MissingReceipts)) => true,
+            Err(Failure::Other(Status::NoSpace | Status::QuotaExceeded | Status::Damaged)) => false,
             // The commit may have been applied, so its writes must not be repeated. The file's
             // other writes would time out one after the other.
             _ => {
-                let status = result.err().unwrap_or(Status::Malformed);
+                let status = if let Err(Failure::Other(status)) = result {
+                    status
+                } else {
+                    Status::Malformed
+                };
                 members.extend(rewrites.take_waiting(|member| member.ino == ino));
                 members.iter().for_each(|member| self.finish(cluster, member.call, Err(status)));
                 return self.continue_rewrites(cluster);

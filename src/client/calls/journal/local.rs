@@ -25,7 +25,7 @@ use dfs_proto::wire::names::{DIRECTORY_BYTES, JOURNALED_LINKS_SINCE, LINKS_MAX, 
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RenameMode};
 use dfs_proto::wire::quota::{CREDIT_SINCE, QuotaUsage};
 
-use super::data_path::DataPath;
+use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
 use crate::metadata::delegated_directories::EntryName;
@@ -37,7 +37,7 @@ use crate::writeback::ReserveOutcome;
 
 /// Why an operation did not complete locally.
 #[derive(Debug)]
-pub(super) enum WaitReason {
+pub(crate) enum WaitReason {
     /// The operation fails with this error; there is nothing to wait for.
     Refused(Status),
     /// The operation waits for the cluster to grant space, inode numbers or quota credit.
@@ -60,16 +60,24 @@ impl From<Status> for WaitReason {
     }
 }
 
-pub(super) type Outcome = Result<OpReply, WaitReason>;
+pub(crate) type Outcome = Result<OpReply, WaitReason>;
 
 /// Falls back to the leader unless the condition holds.
 pub(super) fn require(condition: bool) -> Result<(), WaitReason> {
     if condition { Ok(()) } else { Err(WaitReason::Leader) }
 }
 
+fn require_reserved(outcome: ReserveOutcome) -> Result<(), WaitReason> {
+    match outcome {
+        ReserveOutcome::Reserved => Ok(()),
+        ReserveOutcome::Requested => Err(WaitReason::Space),
+        ReserveOutcome::Refused => Err(WaitReason::Leader),
+    }
+}
+
 impl DataPath {
     /// Executes the operation locally if the session's delegations allow it.
-    pub(super) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
+    pub(crate) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
         require(cluster.io.config.writeback && cluster.io.is_ready())?;
         require(
             op.footprint()
@@ -225,13 +233,8 @@ impl DataPath {
         if removed.is_some_and(|removed| removed.is_short_lived) {
             cluster.requests.journal.hold_for_coalescing(cluster.now(), cluster.level());
         }
-        let journal_entry = JournalEntry { at: time, change };
-        cluster.requests.journal.push(
-            cluster.now(),
-            journal_entry,
-            &[(child.ino, Some(links))],
-            removed,
-        );
+        let entry = JournalEntry { at: time, change };
+        cluster.requests.journal.push(cluster.now(), entry, &[(child.ino, Some(links))], removed);
         note_links(cluster, parent);
         Ok(OpReply::Done)
     }
@@ -257,22 +260,14 @@ impl DataPath {
         let new = NewName { ino, parent, name: name.clone(), from: None, content: None };
         let time = self.admit(cluster, &Change::Name(Needs(new.clone())))?;
         self.charge_quota_for_link(cluster, None, parent, ino)?;
-        let journal_entry = JournalEntry { at: time, change: self.build_name_change(cluster, new) };
+        let entry = JournalEntry { at: time, change: self.build_name_change(cluster, new) };
         cluster.cache.delegated_dirs.link(parent, name, ino, kind);
         cluster.cache.touch_directory(parent, time);
         cluster.cache.update_links(ino, time, Some(links + 1));
-        cluster.requests.journal.push(
-            cluster.now(),
-            journal_entry,
-            &[(ino, Some(links + 1))],
-            None,
-        );
+        cluster.requests.journal.push(cluster.now(), entry, &[(ino, Some(links + 1))], None);
         cluster.requests.journal.add_quota_growth(quota_growth);
-        let mut attributes = *cluster
-            .cache
-            .delegations
-            .cached_attributes(ino)
-            .expect("the attributes were cached when the link began");
+        let cached = cluster.cache.delegations.cached_attributes(ino);
+        let mut attributes = *cached.expect("the attributes were cached when the link began");
         self.writeback.dirty.overlay(&mut attributes);
         Ok(OpReply::Entry { attributes, created: true, write_granted: true })
     }
@@ -306,22 +301,19 @@ impl DataPath {
         }
         self.check_dirty_data(cluster, source.ino)?;
         let quota_growth = self.quota_growth(cluster, Some(from.parent), to.parent, source.ino)?;
-        let from_name = from.name.clone();
-        let to_name = to.name.clone();
         let mut change = Change::Rename {
             from_parent: from.parent,
-            from_name,
+            from_name: from.name.clone(),
             to_parent: to.parent,
-            to_name,
+            to_name: to.name.clone(),
             mode,
         };
         let time = self.admit(cluster, &change)?;
         self.charge_quota_for_link(cluster, Some(from.parent), to.parent, source.ino)?;
         if self.has_unjournaled_data(cluster, source.ino) {
-            let parent = to.parent;
             let name = to.name.clone();
             let from = Some((from.parent, from.name.clone()));
-            let new = NewName { ino: source.ino, parent, name, from, content: None };
+            let new = NewName { ino: source.ino, parent: to.parent, name, from, content: None };
             change = self.build_name_change(cluster, new);
         }
         cluster.cache.delegated_dirs.rename(from, to);
@@ -335,12 +327,8 @@ impl DataPath {
             (links, removed) = self.drop_link(cluster, target, time);
             link_changes.push((target.ino, Some(links)));
         }
-        cluster.requests.journal.push(
-            cluster.now(),
-            JournalEntry { at: time, change },
-            &link_changes,
-            removed,
-        );
+        let entry = JournalEntry { at: time, change };
+        cluster.requests.journal.push(cluster.now(), entry, &link_changes, removed);
         note_links(cluster, to.parent);
         cluster.requests.journal.add_quota_growth(quota_growth);
         Ok(OpReply::Done)
@@ -395,7 +383,7 @@ impl DataPath {
     /// Handles the last close of an inode whose creation and unlink are both still unsent in the
     /// journal. Neither the open nor the close then needs to be reported to the leader. Returns
     /// false, and does nothing, for any other inode.
-    pub(super) fn close_unflushed(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
+    pub(crate) fn close_unflushed(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
         // After a leader change, the session sends the new leader all its open inodes, even
         // unflushed ones. A leader that has learned of the open must also be told of the close.
         if cluster.open_inodes.reported(ino) == ReportedToLeader::Yes
@@ -436,11 +424,7 @@ impl DataPath {
                     || cluster.cache.delegations.write_delegation_count()
                         < limits::CLIENT_WRITERS_MAX,
             )?;
-            match self.writeback.reserve(cluster, charge) {
-                ReserveOutcome::Reserved => {}
-                ReserveOutcome::Requested => return Err(WaitReason::Space),
-                ReserveOutcome::Refused => return Err(WaitReason::Leader),
-            }
+            require_reserved(self.writeback.reserve(cluster, charge))?;
         }
         if creates {
             let is_requesting = self.writeback.request_inode_numbers(cluster);
@@ -459,11 +443,7 @@ impl DataPath {
         quota: InodeId,
         cost: QuotaUsage,
     ) -> Result<(), WaitReason> {
-        match self.writeback.spend_on_entry(cluster, quota, cost) {
-            ReserveOutcome::Reserved => Ok(()),
-            ReserveOutcome::Requested => Err(WaitReason::Space),
-            ReserveOutcome::Refused => Err(WaitReason::Leader),
-        }
+        require_reserved(self.writeback.spend_on_entry(cluster, quota, cost))
     }
 
     /// Spends quota credit on linking or moving the file into the directory `to`. `from` is the
@@ -525,7 +505,7 @@ impl DataPath {
 
 /// The directory delegations to return before the leader executes `op`, because it changes those
 /// directories or exposes their contents to other sessions.
-pub(super) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> {
+pub(crate) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> {
     let cache = &cluster.cache;
     let footprint = op.footprint();
     let mut directories: Vec<InodeId> = footprint.directories().collect();
@@ -565,7 +545,7 @@ fn is_delegated_directory(cluster: &Cluster, directory: InodeId) -> bool {
 }
 
 /// Whether the session may change the inode locally, including its entries if it is a directory.
-pub(super) fn may_change(cluster: &Cluster, ino: InodeId) -> bool {
+pub(crate) fn may_change(cluster: &Cluster, ino: InodeId) -> bool {
     let attrs = cluster.cache.delegations.cached_attributes(ino);
     let is_directory = attrs.is_some_and(|attrs| attrs.kind == FileKind::Directory);
     cluster.has_write_delegation(ino)

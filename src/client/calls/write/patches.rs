@@ -70,15 +70,22 @@ pub(crate) struct Chunk {
     pub(crate) needs_grant: bool,
 }
 
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CommitState {
+    /// It may still take more patches.
+    #[default]
+    Unsent,
+    InFlight,
+    /// It was refused or has timed out, and may be sent again.
+    Refused,
+}
+
 /// The part of a write that one commit contains.
 #[derive(Debug, Default)]
 pub(crate) struct WritePart {
     pub(crate) patches: Vec<Patch>,
     pub(crate) chunks: Vec<Chunk>,
-    /// Whether the commit is in flight.
-    pub(crate) committing: bool,
-    /// Whether the commit has ever been in flight.
-    pub(crate) was_sent: bool,
+    pub(crate) state: CommitState,
     /// Whether the commit also returns the write delegation.
     pub(crate) returns_right: bool,
 }
@@ -137,8 +144,8 @@ pub(crate) fn extend_parts(
     patches_max: usize,
     session: &mut Session,
 ) {
-    let last =
-        if parts.back().is_some_and(|last| !last.was_sent) { parts.pop_back() } else { None };
+    let is_open = parts.back().is_some_and(|last| last.state == CommitState::Unsent);
+    let last = if is_open { parts.pop_back() } else { None };
     let mut part = last.unwrap_or_default();
     let mut pack = Pack::default();
     let mut inline_bytes = 0;
@@ -283,7 +290,7 @@ pub(crate) fn plan_compaction(
 /// Returns `part` of the `written` buffer for use as a chunk. A short part is copied, because a
 /// slice would pin the whole buffer while the chunk cache accounts only for the part. Writes larger
 /// than a slot need no copy, because their chunks are not cached.
-pub(super) fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
+pub(crate) fn chunk_bytes(written: &Bytes, part: Bytes) -> Bytes {
     let is_cached = written.len() as u64 <= limits::SLOT_BYTES;
     let is_short = part.len() < written.len() / 2;
     if is_cached && is_short { Bytes::copy_from_slice(&part) } else { part }
@@ -367,7 +374,7 @@ fn split_at_holes(position: u64, bytes: &[u8]) -> Vec<(Range<usize>, bool)> {
     merged
 }
 
-pub(super) fn is_zero(bytes: &[u8]) -> bool {
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.first() == Some(&0)
         && bytes.chunks(ZERO_BLOCK_BYTES).all(|block| *block == ZEROS[..block.len()])
 }

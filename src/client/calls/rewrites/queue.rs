@@ -1,4 +1,4 @@
-//! The writes that wait for [`super::rewrites`], and the rewrites in progress.
+//! The writes that wait for [`crate::calls::rewrites`], and the rewrites in progress.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -6,18 +6,17 @@ use std::ops::Range;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::InodeId;
 
-use super::rewrite_plan::REWRITE_SLOTS_MAX;
-use super::splits::Splits;
-use super::write::Original;
+use super::chunk_splits::Splits;
+use crate::calls::write::machine::{Original, REWRITE_SLOTS_MAX};
 use crate::chunks::Shortage;
 use crate::ids::CallId;
 
 /// A write that waits for a rewrite. Its call stays in the table meanwhile.
-pub(super) struct Member {
-    pub(super) call: CallId,
-    pub(super) ino: InodeId,
-    pub(super) offset: u64,
-    pub(super) original: Original,
+pub(crate) struct Member {
+    pub(crate) call: CallId,
+    pub(crate) ino: InodeId,
+    pub(crate) offset: u64,
+    pub(crate) original: Original,
 }
 
 impl Member {
@@ -26,38 +25,38 @@ impl Member {
     }
 
     /// The bytes of the file that this write's next rewrite must cover.
-    pub(super) fn next_range(&self) -> Range<u64> {
+    pub(crate) fn next_range(&self) -> Range<u64> {
         let start = self.offset + self.original.committed as u64;
         start..self.end().min((start / SLOT_BYTES + REWRITE_SLOTS_MAX) * SLOT_BYTES)
     }
 }
 
-pub(super) struct Rewrite {
+pub(crate) struct Rewrite {
     /// The internal call that performs the current step.
-    pub(super) call: CallId,
+    pub(crate) call: CallId,
     /// Empty until the slots have been read.
-    pub(super) members: Vec<Member>,
-    pub(super) splits: Splits,
+    pub(crate) members: Vec<Member>,
+    pub(crate) splits: Splits,
 }
 
 #[derive(Default)]
-pub(super) struct Rewrites {
-    pub(super) waiting: VecDeque<Member>,
-    pub(super) running: BTreeMap<InodeId, Rewrite>,
-    pub(super) shortage: Shortage,
+pub(crate) struct Rewrites {
+    pub(crate) waiting: VecDeque<Member>,
+    pub(crate) running: BTreeMap<InodeId, Rewrite>,
+    pub(crate) shortage: Shortage,
 }
 
 impl Rewrites {
-    pub(super) fn is_reading_slots(&self, ino: InodeId, call: CallId) -> bool {
+    pub(crate) fn is_reading_slots(&self, ino: InodeId, call: CallId) -> bool {
         self.running.get(&ino).is_some_and(|it| it.call == call && it.members.is_empty())
     }
 
     /// The file whose rewrite waits for this internal call.
-    pub(super) fn file_of(&self, call: CallId) -> Option<InodeId> {
+    pub(crate) fn file_of(&self, call: CallId) -> Option<InodeId> {
         self.running.iter().find(|(_, rewrite)| rewrite.call == call).map(|(ino, _)| *ino)
     }
 
-    pub(super) fn take_waiting(
+    pub(crate) fn take_waiting(
         &mut self,
         is_taken: impl FnMut(&Member) -> bool,
     ) -> VecDeque<Member> {

@@ -16,10 +16,10 @@ use dfs_proto::time::Time;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, Source};
 
-use super::Calls;
-use super::data_path::DataPath;
-use super::write::{Write, with_condition};
-use super::write_groups::Group;
+use crate::calls::Calls;
+use crate::calls::data_path::DataPath;
+use crate::calls::write::held_queue::Group;
+use crate::calls::write::machine::{Write, with_condition};
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::io::Timer;
@@ -71,7 +71,7 @@ impl DataPath {
     }
 
     /// Takes the write out of its group, and builds its commit.
-    pub(super) fn leave_group(&mut self, id: CallId) -> Option<Op> {
+    pub(crate) fn leave_group(&mut self, id: CallId) -> Option<Op> {
         let write = self.table.write_mut(id)?;
         write.group = None;
         write.next_commit(false)
@@ -105,7 +105,7 @@ impl DataPath {
 }
 
 /// Moves the contents of the write `op` into another, if they fit.
-pub(super) fn merge(into: &mut Op, op: &mut Op) -> bool {
+pub(crate) fn merge(into: &mut Op, op: &mut Op) -> bool {
     let (
         Op::Write { patches, chunks, kill_privileges, .. },
         Op::Write { patches: more, chunks: new, kill_privileges: kills, .. },

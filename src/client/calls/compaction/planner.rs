@@ -6,8 +6,8 @@
 //! **Inline data.** A chunk costs two uploads and a metadata record, and most small files live only
 //! for seconds. Writes of up to 16 KiB are therefore stored inline in their log entry. After two
 //! idle seconds, inline data beyond 1 KiB (or 1/16 of the slot) moves into chunks. If inline space
-//! runs out, clients write chunks directly. Small files are moved in batches (`small_files.rs`), so
-//! the main cost is that their data passes through the leader.
+//! runs out, clients write chunks directly. Small files are moved in batches
+//! (`steps/small_files.rs`), so the main cost is that their data passes through the leader.
 //!
 //! **Timing.** A concurrent write makes a compaction fail, so each attempt waits for writes to
 //! stop. A slot with many small writes is compacted as soon as its writer pauses. Other slots must
@@ -20,8 +20,8 @@
 //!
 //! **Partly used chunks.** A chunk occupies its full size while any part of it is referenced. A
 //! slot is compacted if the unused parts exceed an eighth of its size. The client that punched the
-//! hole, truncated the file or overwrote the data (see `overwrites.rs`) does this, or else a later
-//! reader. Until then, `df` counts the whole chunk.
+//! hole, truncated the file or overwrote the data (see `overwritten_slots.rs`) does this, or else a
+//! later reader. Until then, `df` counts the whole chunk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -33,7 +33,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ByteRange, InodeId};
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};
 
-use super::overwrites::Overwrites;
+use super::overwritten_slots::Overwrites;
 use crate::ids::CallId;
 use crate::io::Io;
 

@@ -1,4 +1,4 @@
-//! Splits chunks that hold data of several slots, so that a [rewrite](super::rewrites) can free the
+//! Splits chunks that hold data of several slots, so that a [rewrite](super) can free the
 //! part that its own slots use. Such chunks come from scattered buffered writes, from appends, and
 //! from copies whose source is gone.
 //!
@@ -17,8 +17,9 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::namespace::{Extent, Query, QueryReply, Source, WriteAt};
 
-use super::patches::Piece;
-use super::rewrite_plan::plan_runs;
+use super::plan::plan_runs;
+use crate::calls::write::machine::Failure;
+use crate::calls::write::patches::Piece;
 use crate::interface::Reply;
 
 /// A chunk's other extents are usually near, so the first search begins only this far back.
@@ -27,14 +28,14 @@ const NEAR_SLOTS: u64 = 64;
 const REFERENCES_MAX: u64 = 1 << 16;
 
 /// What has to be done next. The result goes to [`Splits::on_result`].
-pub(super) enum SplitStep {
+pub(crate) enum SplitStep {
     Query(Query),
     /// Read the chunk that holds the byte at this offset.
     Read(u64),
     Write(WriteCondition, Vec<Piece>),
     /// The rewrite has failed with `Conflict` if a chunk has been replaced, by whichever client,
-    /// and with `Full` if none could be.
-    Done(Status),
+    /// and with `NeedsSmallerScope` if none could be.
+    Done(Failure),
 }
 
 /// The search for a chunk's extents.
@@ -48,7 +49,7 @@ struct Search {
 
 /// The chunks to split if a rewrite is refused.
 #[derive(Default)]
-pub(super) struct Splits {
+pub(crate) struct Splits {
     ino: InodeId,
     /// The bytes of the slots that are being rewritten.
     slots: Range<u64>,
@@ -58,19 +59,19 @@ pub(super) struct Splits {
 }
 
 impl Splits {
-    pub(super) fn new(ino: InodeId, slots: Range<u64>, chunks: BTreeSet<ChunkHash>) -> Self {
+    pub(crate) fn new(ino: InodeId, slots: Range<u64>, chunks: BTreeSet<ChunkHash>) -> Self {
         Splits { ino, slots, waiting: chunks, ..Splits::default() }
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.current.is_some()
     }
 
-    pub(super) fn has_changed(&self) -> bool {
+    pub(crate) fn has_changed(&self) -> bool {
         self.has_changed
     }
 
-    pub(super) fn next_chunk(&mut self) -> SplitStep {
+    pub(crate) fn next_chunk(&mut self) -> SplitStep {
         let first_slot = (self.slots.start / SLOT_BYTES).saturating_sub(NEAR_SLOTS);
         match self.waiting.pop_first() {
             Some(hash) => self.search(hash, first_slot),
@@ -78,16 +79,16 @@ impl Splits {
         }
     }
 
-    pub(super) fn on_result(&mut self, result: Result<Reply, Status>) -> SplitStep {
+    pub(crate) fn on_result(&mut self, result: Result<Reply, Failure>) -> SplitStep {
         let search = self.current.as_ref().expect("a split is running");
         match result {
             Ok(Reply::Query(QueryReply::ChunkExtents(Needs(page)))) => self.on_page(page),
             Ok(Reply::Bytes(chunk)) if ChunkHash::of(&chunk) == search.hash => {
                 plan_split(&search.extents, &chunk, &self.slots).unwrap_or_else(|| self.stop())
             }
-            Ok(_) | Err(Status::Conflict) => self.on_changed(),
-            Err(Status::Full | Status::Unavailable) => self.stop(),
-            Err(status) => SplitStep::Done(status),
+            Ok(_) | Err(Failure::Other(Status::Conflict)) => self.on_changed(),
+            Err(Failure::NeedsSmallerScope | Failure::Other(Status::Unavailable)) => self.stop(),
+            Err(failure) => SplitStep::Done(failure),
         }
     }
 
@@ -129,7 +130,8 @@ impl Splits {
     }
 
     fn stop(&self) -> SplitStep {
-        SplitStep::Done(if self.has_changed { Status::Conflict } else { Status::Full })
+        let conflict = Failure::Other(Status::Conflict);
+        SplitStep::Done(if self.has_changed { conflict } else { Failure::NeedsSmallerScope })
     }
 }
 

@@ -20,10 +20,10 @@ use dfs_proto::wire::batch::{Change, NewContent, NewName, StoredName};
 use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{ChunkClaim, Extent, Patch, Source, WriteAt};
 
-use super::data_path::DataPath;
 use super::local::WaitReason;
-use super::patches::plan_segments;
-use super::table::{StagedChunk, Work};
+use crate::calls::data_path::DataPath;
+use crate::calls::table::{StagedChunk, Work};
+use crate::calls::write::patches::plan_segments;
 use crate::chunks::NewChunk;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -84,7 +84,7 @@ impl DataPath {
 
     /// Starts uploading the file's data as one chunk, and returns the internal call that does it.
     /// `None` if the data contains holes, which only a commit preserves.
-    pub(super) fn stage_chunk(&mut self, cluster: &mut Cluster, ino: InodeId) -> Option<CallId> {
+    pub(crate) fn stage_chunk(&mut self, cluster: &mut Cluster, ino: InodeId) -> Option<CallId> {
         let dirty = &self.writeback.dirty;
         let bytes = Bytes::copy_from_slice(dirty.single_segment(ino, limits::CHUNK_BYTES_MAX)?);
         if plan_segments(&[(0, bytes.clone())], false).len() > 1 {
@@ -99,7 +99,7 @@ impl DataPath {
         let hash = ChunkHash::of(&bytes);
         self.chunks.cache.insert(hash, 0, bytes.clone());
         let chunk = NewChunk::new(hash, bytes, upload_id);
-        self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
+        self.chunks.upload(&mut cluster.io, id, vec![chunk], cluster.cache.replicas(ino));
         Some(id)
     }
 
@@ -126,7 +126,7 @@ impl DataPath {
             let id = cluster.io.next_id();
             self.restoring.insert(chunk.upload_id);
             self.register_call(cluster, Caller::internal(id), Work::RestoreChunk(chunk.upload_id));
-            self.chunks.upload(&mut cluster.io, id, chunk, cluster.cache.replicas(ino));
+            self.chunks.upload(&mut cluster.io, id, vec![chunk], cluster.cache.replicas(ino));
         }
         if !self.restoring.is_empty() {
             cluster.requests.journal.restart_chunk_wait();
