@@ -7,7 +7,7 @@ use std::path::Path;
 use dfs_runtime::internal::working_mount;
 
 use super::copy::destination::selects_contents;
-use super::operands::{Operands, Role, check_namesake, from_root, serves};
+use super::operands::{Operand, Operands, Role, check_namesake, from_root, serves};
 use crate::args::{ClusterCommand, Global};
 use crate::failure::Failure;
 use crate::host::mounts::{MountedPath, is_bare, path_in_cluster};
@@ -111,15 +111,47 @@ pub fn refuse_protected(operands: &Operands) -> Result<(), Failure> {
         let Some(local) = operand.local() else { continue };
         let unlinks =
             matches!((operands.command, operand.role), (Rm { .. }, _) | (Mv { .. }, Role::Change));
-        if unlinks && operand.path().file_name().is_none() {
-            return Err(operand.refusal("write the directory's name instead of `.` or `..`"));
-        } else if path != literal && unlinks && local.in_cluster == local.mount.root {
+        if unlinks {
+            require_entry(operands, operand)?;
+        } else if matches!(operands.command, Mv { .. }) {
+            require_target(operand)?;
+        }
+        if path != literal && unlinks && local.in_cluster == local.mount.root {
             return Err(operand.refusal("this is a mount point"));
         } else if path != literal && local.mount.is_read_only() {
             return Err(operand.refusal("read-only file system"));
         }
     }
     Ok(())
+}
+
+/// Refuses a path that leads to a directory without naming its entry, as rmdir(2) and rename(2) do.
+pub fn require_entry(operands: &Operands, operand: &Operand) -> Result<(), Failure> {
+    if ends_in_dots(operand) {
+        return Err(operand.refusal("write the directory's name instead of `.` or `..`"));
+    }
+    let entry = || MountedPath::resolve(&operands.mounts, operand.path(), |_| false);
+    if operand.local().is_some() && matches!(entry(), Ok(None)) {
+        return Err(operand.refusal("this is a link outside the cluster, not a directory"));
+    }
+    Ok(())
+}
+
+/// Refuses `new/.` and `link/` as the new name of a directory, as rename(2) does.
+fn require_target(operand: &Operand) -> Result<(), Failure> {
+    let path = operand.path();
+    let enters_link =
+        operand.text.as_bytes().ends_with(b"/") && path.components().as_path().is_symlink();
+    if (ends_in_dots(operand) || enters_link) && path.try_exists().is_ok_and(|exists| !exists) {
+        return Err(operand.refusal("no such directory"));
+    }
+    Ok(())
+}
+
+/// Looks at the text, because [`Path`] ignores a final `.`.
+fn ends_in_dots(operand: &Operand) -> bool {
+    let mut parts = operand.text.as_bytes().rsplit(|&byte| byte == b'/');
+    matches!(parts.find(|part| !part.is_empty()), Some(b"." | b".."))
 }
 
 /// On a terminal, fails unless the user agrees to a command that can delete everything in a root.

@@ -268,6 +268,31 @@ fn local_paths_mean_what_they_mean_to_linux() {
 }
 
 #[test]
+fn rm_and_mv_need_the_name_of_a_local_directory() {
+    require!(Fuse, UtilLinux);
+    let cluster = Cluster::start(1);
+    let mount = Mount::with(&[&cluster.addresses()]);
+    let script = format!(
+        r#"M={} T=$PWD
+        {DETACH_OTHER_MOUNTS}
+        mkdir -p $M/p/e/sub $M/y; ln -s $M/p/e outer; cd $M/p; ln -s e link; ln -s none dangling
+        before=$(find $M | sort)
+        refuses() {{ if $0 "$@"; then echo "accepted: $*"; fi; }}
+        for path in ./e/. ./e/.// ./e/sub/.. ./e/sub/../. $PWD/e/. {{./link,$T/outer}}{{/,/.}}; do
+            refuses rm -r $path; refuses mv $path ./new
+        done
+        refuses rm ./e/sub/.; refuses mv ./e ./new/.; refuses mv ./e ./dangling/
+        # These do not mean the cluster's /y.
+        refuses mv ./y /moved; refuses mv ../../y /moved
+        [[ $(find $M | sort) == "$before" ]]
+        $0 mv ./link/sub/ ./e/..; $0 mv ./sub ./link/.; $0 mv ./e/ ./e./; $0 rm -r ././e.//
+        $0 rm -r /y/.; ls $M; ls"#,
+        mount.path().display()
+    );
+    assert_eq!(isolated(cluster.temp.path(), &script).text(), "p\ndangling\nlink\n");
+}
+
+#[test]
 fn an_inherited_secret_yields_to_the_mount_and_to_insecure() {
     require!(Fuse);
     let cluster = Cluster::start(1);

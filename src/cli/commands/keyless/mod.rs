@@ -69,6 +69,7 @@ pub fn run(mount: Option<&MountEntry>, operands: &Operands, json: bool) -> Resul
         ClusterCommand::Fork { .. } => clone::fork(&paths[0], &paths[1]),
         ClusterCommand::Snapshot { name: Some(name), .. } => clone::snapshot(&paths[0], name),
         ClusterCommand::Rm { recursive, force, .. } => {
+            operands.list.iter().try_for_each(|it| slips::require_entry(operands, it))?;
             paths.iter().try_for_each(|path| remove::run(path, *recursive, *force))
         }
         ClusterCommand::Quota { .. } => reports::quota(&paths[0], shown[0], json),
