@@ -18,8 +18,8 @@ use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
 use dfs_proto::wire::message::{MemberReport, StatusReport};
 use dfs_runtime::internal::{drops_large_packets, loopback_warning, resolve_name, version_text};
-use dfs_runtime::options;
 use dfs_runtime::text::read_lossy;
+use dfs_runtime::{clock, options};
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::args::Global;
@@ -104,12 +104,27 @@ fn check_paths(global: &Global, nodes: Vec<&Address>) -> Vec<Finding> {
     let secret = store::secret(global).ok().flatten();
     let check = |address: &Address| {
         let Address::Tcp { host, .. } = address else { return None };
+        // Returns `None` unless the exchange fails after a handshake.
+        let stalls = || {
+            let began = clock::now();
+            let fails = drops_large_packets(address, secret.clone()).ok()?;
+            fails.then(|| clock::now() >= began + RESPONSE_TIMEOUT)
+        };
+        // A node that stops or restarts fails only one exchange. And dropped packets cause
+        // silence, whereas a connection that is closed fails at once.
+        if [stalls()?, stalls()?].contains(&false) {
+            let message = format!(
+                "connections to {address} are closed after the handshake, by the node, a proxy or \
+                 a firewall"
+            );
+            return Some(problem(message, "journalctl -u dfs-node # on that host"));
+        }
         let message = format!(
             "the path to {address} drops large packets, so reads and writes fail; lower this \
              machine's MTU to that of the path"
         );
         let fix = format!("tracepath {host} # then: sudo ip link set DEVICE mtu BYTES");
-        drops_large_packets(address, secret.clone()).ok()?.then(|| problem(message, fix))
+        Some(problem(message, fix))
     };
     parallel(nodes, PATH_CHECKS_MAX, check).into_iter().flatten().collect()
 }

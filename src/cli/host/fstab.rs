@@ -38,17 +38,28 @@ fn check_entry(line: &str) -> Option<Finding> {
     if source.starts_with('#') || is_manual {
         return None;
     }
-    let Some((_, risk)) = OPTIONS.iter().find(|(option, _)| !options.contains(option)) else {
+    let risk = if let Some((_, risk)) = OPTIONS.iter().find(|(it, _)| !options.contains(it)) {
+        risk
+    } else if options.iter().any(|option| mounts_on_demand(option)) {
+        "it may be unmounted when a shutdown begins, and programs then cannot save to it"
+    } else {
         return Some(Finding::Passed(format!("the fstab entry for {point} is as recommended")));
     };
     let recommended = OPTIONS.map(|(option, _)| option);
-    let others = options.into_iter().filter(|option| !recommended.contains(option));
+    let others =
+        options.into_iter().filter(|it| !recommended.contains(it) && !mounts_on_demand(it));
     let options = Vec::from_iter(recommended.into_iter().chain(others)).join(",");
     let better = format!("{source} {point} {kind} {options} 0 0");
     Some(note(
         format!("with the fstab entry for {point}, {risk}; change it to:\n       {better}"),
         "sudoedit /etc/fstab && sudo systemctl daemon-reload",
     ))
+}
+
+/// With these, `dfs-fstab-generator` does not mount at boot, and systemd starts no automount during
+/// a shutdown.
+fn mounts_on_demand(option: &str) -> bool {
+    option == "noauto" || option.starts_with("x-systemd.idle-timeout=")
 }
 
 #[cfg(test)]
@@ -69,6 +80,10 @@ mod tests {
             better("a\t/my\\040data  fuse.dfs-mount").unwrap(),
             "a /my\\040data fuse.dfs-mount _netdev,nofail,x-systemd.automount,defaults 0 0"
         );
+        for option in ["noauto", "x-systemd.idle-timeout=60", "x-systemd.idle-timeout=1h,noauto"] {
+            let line = entry.replace("nofail", &format!("{option},nofail"));
+            assert_eq!(better(&line).as_deref(), Some(entry), "{option}");
+        }
         for fine in [entry, "", " #a /x dfs ro", "a /x dfs user,noauto", "a:/ /dfs nfs ro"] {
             assert_eq!(better(fine), None, "{fine}");
         }

@@ -1,7 +1,8 @@
 //! Real TCP behind a firewall that drops packets silently.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 use std::thread;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use dfs_proto::time::Time;
 use dfs_proto::wire::message::Request;
 use dfs_runtime::net::Net;
 use dfs_runtime::timeout::Timeout;
-use dfs_test_support::{Cluster, Mount, require};
+use dfs_test_support::{Cluster, Mount, require, run};
 use nix::sched::{CloneFlags, unshare};
 
 fn shell(script: &str) -> String {
@@ -110,4 +111,28 @@ fn doctor_finds_a_path_that_drops_large_packets() {
             assert_eq!(doctor.code(), 1);
         }
     });
+}
+
+#[test]
+fn doctor_does_not_blame_the_mtu_for_closed_connections() {
+    let cluster = Cluster::start(1);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (proxy, node) = (listener.local_addr().unwrap().to_string(), cluster.addresses());
+    // The limit is ample for a handshake.
+    let forward = |from: &TcpStream, to: &TcpStream| {
+        let (from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        thread::spawn(move || {
+            _ = io::copy(&mut from.take(16 << 10), &mut to);
+            _ = to.shutdown(Shutdown::Both);
+        });
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(node) = TcpStream::connect(&node) else { return };
+            forward(&client, &node);
+            forward(&node, &client);
+        }
+    });
+    let shown = run("dfs", &["--nodes", &proxy, "doctor"], None).stdout();
+    assert!(shown.contains("closed after the handshake") && !shown.contains("MTU"), "{shown}");
 }
