@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -21,6 +22,7 @@ import dfs
 
 PROGRAMS = Path(sysconfig.get_path("scripts"))
 MIB = 1 << 20
+CAN_MOUNT = bool(os.access("/dev/fuse", os.W_OK) and shutil.which("fusermount3"))
 
 
 def wait_until(condition: Callable[[], object]) -> None:

@@ -1,7 +1,6 @@
 """Random operations must have the results that they have on a local file system."""
 
 import os
-import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -12,7 +11,7 @@ import pytest
 from fsspec.implementations.local import LocalFileSystem
 
 import dfs
-from support import MIB, kill_leader, mounted
+from support import CAN_MOUNT, MIB, kill_leader, mounted
 
 FIRST_SEED = int(os.environ.get("DFS_SEEDS_FROM", 0))
 SEEDS = range(FIRST_SEED, FIRST_SEED + 3)
@@ -94,9 +93,7 @@ def test_paths_while_the_leader_fails(tmp_path: Path) -> None:
         comparison.result()
 
 
-@pytest.mark.skipif(
-    not (os.access("/dev/fuse", os.W_OK) and shutil.which("fusermount3")), reason="needs FUSE"
-)
+@pytest.mark.skipif(not CAN_MOUNT, reason="needs FUSE")
 def test_paths_while_a_mount_writes(fs: dfs.FileSystem, tmp_path: Path) -> None:
     mount = tmp_path / "mount"
     mount.mkdir()

@@ -135,13 +135,14 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             warnings.warn(f"dfs ignores the option {name!r}", stacklevel=4)
         if not 0 < float(timeout) <= 86400:
             raise ValueError("timeout must be above 0 and at most 86400 seconds")
+        yields = False
         # A worker on another machine may keep its key elsewhere, and then uses its own default.
         if not secret_file and os.path.exists(default := kwargs.get("_default_secret_file", "")):
-            secret_file = default
+            secret_file, yields = default, not nodes
         nodes = nodes if nodes is None or isinstance(nodes, str) else ",".join(nodes)
         key = os.fspath(secret_file) if secret_file else None
         cache = parse_size(str(cache))
-        self._options = _sessions.Options(nodes, key, cache, float(timeout), compress)
+        self._options = _sessions.Options(nodes, key, cache, float(timeout), compress, yields)
         self._is_used, self._has_nodes = False, bool(nodes)
 
     @property

@@ -2,6 +2,7 @@
 
 import atexit
 import errno
+import os
 import threading
 from typing import NamedTuple
 
@@ -14,6 +15,8 @@ class Options(NamedTuple):
     cache_bytes: int
     timeout: float
     compress: bool
+    # Whether `secret_file` is from the environment, and so yields to the secret of a mount.
+    secret_yields: bool
 
 
 _sessions: dict[Options, Session] = {}
@@ -39,8 +42,11 @@ def _is_usable(session: Session, options: Options) -> bool:
 
 
 def _connect(options: Options) -> Session:
+    nodes, key, cache_bytes, timeout, compress, secret_yields = options
+    if secret_yields and key == os.path.abspath(os.environ.get("DFS_SECRET_FILE", "")):
+        key = None  # The client reads the variable, and chooses.
     try:
-        return Session(*options)
+        return Session(nodes, key, cache_bytes, timeout, compress)
     except OSError as error:
         # The client's messages name the options of the commands.
         text = str(error.strerror).replace("--secret-file", "secret_file=")
