@@ -9,6 +9,9 @@ use crate::fs::handover::Predecessor;
 pub use crate::fs::kernel_cache::notifications::{KernelTask, Visit};
 use crate::fs::ledger::Ledger;
 pub use crate::fs::profile::KernelProfile;
+use crate::fs::requests::Context;
+use crate::fs::translate::Identify;
+pub use crate::fs::translate::subtrees::Caller;
 
 /// Enables every mechanism that this kernel needs. Must precede the first request.
 pub fn configure(fs: &mut Fs, kernel: KernelProfile) {
@@ -28,6 +31,11 @@ pub fn on_visited(fs: &mut Fs, id: u64, ino: InodeId, size: u64) {
 /// Tells the mount's client where it runs, and whether to compress.
 pub fn set_environment(fs: &mut Fs, environment: Environment) {
     fs.set_environment(environment);
+}
+
+/// Replaces /proc for commands without a key. No caller has `CAP_SYS_ADMIN`.
+pub fn identify_callers(fs: &mut Fs, caller: fn(&Context) -> Option<Caller>) {
+    fs.set_identify(Identify { caller, controls_quotas: |_| false });
 }
 
 /// Applies the `nocache` option.

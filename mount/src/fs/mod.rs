@@ -212,9 +212,8 @@ impl Fs {
         Fs { max_replicas, ..self }
     }
 
-    pub(crate) fn with_identify(mut self, identify: translate::Identify) -> Self {
+    pub(crate) fn set_identify(&mut self, identify: translate::Identify) {
         self.translator.set_identify(identify);
-        self
     }
 
     pub(crate) fn with_read_only_probe(mut self, probe: ReadOnlyProbe) -> Self {

@@ -11,6 +11,7 @@ use std::{fs, thread};
 use crossbeam_channel::bounded;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::types::Attributes;
+use dfs_runtime::mountinfo;
 use dfs_runtime::timeout::Timeout;
 
 use crate::fs::requests::{Context, OpenMode, Privilege};
@@ -91,15 +92,18 @@ impl Context {
     pub(crate) fn identify(&self) -> Option<Caller> {
         let status = self.status()?;
         let has = |capability| status.has_capability(capability);
-        // Unlike the namespace itself, its map is visible without the right to trace the caller.
-        let has_own_user_namespace =
-            read(self.pid, "uid_map") != fs::read("/proc/self/uid_map").ok();
+        // In its own user namespace, a caller can chroot, which hides mounts from its table while
+        // its descriptors still reach them. Unlike the namespace itself, its map is visible without
+        // the right to trace the caller.
+        if read(self.pid, "uid_map") != fs::read("/proc/self/uid_map").ok() {
+            return None;
+        }
+        let table = mountinfo::parse(&read(self.pid, "mountinfo")?);
         Some(Caller {
             is_privileged: [CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER].into_iter().all(has)
-                && !has_own_user_namespace
                 && self.is_in_our_user_namespace(),
-            has_own_user_namespace,
-            above_mount_points: mount_points::directories_above(&read(self.pid, "mountinfo")?)?,
+            has_read_only_mount: mount_points::is_any_read_only(&table),
+            above_mount_points: mount_points::directories_above(&table)?,
         })
     }
 

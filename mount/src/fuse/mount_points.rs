@@ -1,4 +1,4 @@
-//! Finds the mount points that a caller has inside this file system.
+//! Finds how a caller's mounts restrict its access to this file system.
 //!
 //! The state is global, because a process serves one mount.
 
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use dfs_proto::types::Name;
-use dfs_runtime::mountinfo;
+use dfs_runtime::mountinfo::MountEntry;
 
 /// Each directory costs a query.
 const DIRECTORIES_MAX: usize = 1024;
@@ -20,15 +20,19 @@ pub(crate) fn set_device(device: &str) {
     *DEVICE.lock().expect("no holder panics") = device.into();
 }
 
+pub(super) fn is_any_read_only(table: &[MountEntry]) -> bool {
+    let device = DEVICE.lock().expect("no holder panics");
+    table.iter().any(|it| it.is_read_only() && it.device() == *device)
+}
+
 /// The paths in the cluster of the visible directories that have a mount point below them. `None`
 /// if they are too many, or if the mount table lacks this file system, as after a chroot into it.
-pub(super) fn directories_above(table: &[u8]) -> Option<Vec<Vec<Name>>> {
+pub(super) fn directories_above(table: &[MountEntry]) -> Option<Vec<Vec<Name>>> {
     let device = DEVICE.lock().expect("no holder panics").clone();
-    let table = mountinfo::parse(table);
     let own =
         BTreeMap::from_iter(table.iter().filter(|it| it.device() == device).map(|it| (it.id, it)));
     let mut directories = BTreeSet::new();
-    for inner in &table {
+    for inner in table {
         let Some(outer) = own.get(&inner.parent) else { continue };
         for directory in inner.point.strip_prefix(&outer.point).ok()?.ancestors().skip(1) {
             directories.insert(outer.root.join(directory));

@@ -406,14 +406,11 @@ fn new_fs(
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
         .with_max_replicas(extra.max_replicas)
-        .with_identify(Identify {
-            caller: Context::identify,
-            controls_quotas: Context::sees_trusted,
-        })
         .with_read_only_probe(ReadOnlyProbe {
             point: args.point.clone(),
             is_read_only: remount::is_read_only,
         });
+    fs.set_identify(Identify { caller: Context::identify, controls_quotas: Context::sees_trusted });
     fs.set_environment(environment);
     fs.readers.allows_updates = Some(Box::new(remount::watch_atime_flags(args.point.clone())));
     if extra.nocache {

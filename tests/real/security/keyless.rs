@@ -96,6 +96,9 @@ fn commands_work_where_the_user_stands() {
         ann mkdir copy/.snap; refuses 'not a snapshot' ann dfs snapshot ./copy v1
         ann touch copy/{1..50}; refuses quota ann dfs fork ./copy ./large
         ann ln -s kept link; refuses 'not a directory' ann dfs rm -r ./link/
+        for path in ./kept/. /team/kept/./ /team/kept/sub/..; do
+            refuses "directory's name" ann dfs rm -r $path
+        done
         ann dfs snapshot ./p v2; ann dfs rm -r ./p/.snap/v1; [[ $(ls p/.snap) == v2 ]]
         ann dfs rm -rf ./p ./copy ./link ./missing; test ! -e p/sub/f"#,
     );
@@ -150,6 +153,60 @@ fn snapshots_by_root_in_a_container_count_against_the_quota() {
         pod dfs snapshot . first
         refuses quota pod dfs snapshot . second; refuses quota pod mkdir .snap/second
         mkdir .snap/second; dfs snapshot . third"#,
+    );
+}
+
+#[test]
+fn mkdir_uncovers_no_files_unless_a_key_created_the_snapshot_directory() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"cd team; ann mkdir -p {own,given}/covered
+        ann dfs snapshot ./own v1; $ADMIN snapshot ./given v1; ann dfs snapshot ./given v2
+        mount -t tmpfs none own/covered; mount -t tmpfs none given/covered
+        refuses deadlock ann mkdir own/.snap/v3; ann mkdir given/.snap/v3
+        mkdir own/.snap/by-root
+        umount own/covered; ann mkdir own/.snap/v3; ann mv own/.snap/v3 kept; ls kept/covered"#,
+    );
+}
+
+#[test]
+fn root_without_capabilities_promotes_only_what_it_could_fork() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"pod() { setpriv --bounding-set=-all "$@"; }
+        mkdir own given; pod dfs snapshot ./own empty; pod mv own/.snap/empty empty
+        for tree in own given; do install -o 1001 -m 4700 /dev/null $tree/program; done
+        pod dfs snapshot ./own v1; $ADMIN snapshot ./given v1
+        [[ $(stat -c '%u %a' {own,given}/.snap/v1/program | uniq) == '1001 4700' ]]
+        refuses 'not permitted' pod mv own/.snap/v1 first; pod mv given/.snap/v1 second
+        setpriv --bounding-set=-sys_admin mv own/.snap/v1 first"#,
+    );
+}
+
+#[test]
+fn modes_on_a_read_only_mount_bind_the_owner() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"cd team; ann mkdir -p source/sub; ann touch source/sub/{{1..1100},last}
+        mkdir $T/ro; mount --bind -o ro source $T/ro
+        for change in '000 source/sub/last' '300 source/sub' '600 source/sub' '600 source'; do
+            chmod $change; refuses denied ann dfs fork $T/ro ./copy; chmod 700 ${change#* }
+        done
+        chmod 0 source/sub; refuses denied ann dfs du $T/ro; dfs fork $T/ro ./by-root
+        chmod 500 source/sub; ann dfs fork $T/ro ./copy; test -f copy/sub/last"#,
+    );
+}
+
+#[test]
+fn the_mount_table_of_a_user_namespace_is_not_trusted() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"mkdir -p tree/sub; dfs snapshot ./tree v1
+        rootless() { unshare --user --map-root-user --mount "$@"; }
+        refuses 'user namespace' rootless dfs fork ./tree ./copy
+        refuses 'user namespace' rootless dfs snapshot ./tree v2
+        refuses 'No such device' rootless mkdir tree/.snap/v2
+        rootless dfs du ./tree; rootless dfs rm -r ./tree; test ! -e tree"#,
     );
 }
 

@@ -12,6 +12,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{Op, Query};
 
+use super::readable::ReadableCheck;
 use super::replies::ReplyKind;
 use crate::fs::requests::{Context, Handle, OpenMode, Privilege, Reply, Request, Token};
 
@@ -127,6 +128,7 @@ pub(super) struct SubtreeCall {
     pub owner: Option<u32>,
     /// The remaining paths that must not lead to the source.
     pub unchecked: Vec<Vec<Name>>,
+    pub readable: ReadableCheck,
     pub step: SubtreeStep,
 }
 
@@ -134,7 +136,10 @@ pub(super) struct SubtreeCall {
 pub(super) enum SubtreeStep {
     Owner,
     MountPoints,
+    Readable,
     Op,
+    /// Marks this new snapshot directory.
+    Mark(InodeId),
 }
 
 /// A request that waits for the attributes of `ino`; see `inheritance`.
@@ -241,6 +246,12 @@ pub(super) enum Continuation {
         whiteout: Whiteout,
     },
     Subtree(Box<SubtreeCall>),
+    /// Take or promote a snapshot, by the rules that the mark of its `.snap` selects.
+    ReadMark {
+        token: Token,
+        context: Context,
+        op: Box<Op>,
+    },
     /// Reply with a snapshot, or take it `uncharged` if the cluster lacks `CONFINED_ROOT`.
     ChargeSnapshot {
         token: Token,

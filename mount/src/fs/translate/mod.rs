@@ -20,10 +20,11 @@ mod partial_writes;
 mod quotas;
 mod ranges;
 mod read_only;
+mod readable;
 mod replies;
 mod set_id;
 mod snapshots;
-mod subtrees;
+pub(crate) mod subtrees;
 mod whiteout;
 
 use std::collections::BTreeSet;
@@ -225,6 +226,19 @@ impl Translator {
                 let token = call.token;
                 if let Some(result) = self.subtrees.on_step(calls, call, result).transpose() {
                     self.send_result(token, ReplyKind::Entry, result);
+                }
+            }
+            Continuation::ReadMark { token, context, op } => {
+                let started = match result {
+                    Ok(_) => self.start_by_keyless_rules(token, context, *op),
+                    Err(Status::NoData) => {
+                        self.start_by_user_id(token, context, *op);
+                        Ok(())
+                    }
+                    Err(status) => Err(status),
+                };
+                if let Err(status) = started {
+                    self.send_result(token, ReplyKind::Snapshot, Err(status));
                 }
             }
             Continuation::ChargeSnapshot { token, uncharged } => match result {
@@ -455,6 +469,47 @@ impl Translator {
         self.opens.handles.check_invariants();
     }
 
+    /// Takes or promotes a snapshot for an ordinary `mkdir` or `rename`; see `subtrees`.
+    fn start_in_snapdir(&mut self, token: Token, context: Context, snapdir: InodeId, op: Op) {
+        if self.snapshots.are_offered_everywhere() || self.subtrees.is_administrator(context) {
+            return self.start_by_user_id(token, context, op);
+        }
+        let query = Query::Xattr { ino: snapdir, name: subtrees::keyless_mark() };
+        let continuation = Continuation::ReadMark { token, context, op: Box::new(op) };
+        self.calls.call(continuation, Call::Query(query));
+    }
+
+    fn start_by_user_id(&mut self, token: Token, context: Context, op: Op) {
+        match op {
+            Op::Fork(_) => self.subtrees.snapshot(&mut self.calls, token, context, op),
+            _ => self.rename(token, op, snapshots::required_owner(context)),
+        }
+    }
+
+    fn start_by_keyless_rules(
+        &mut self,
+        token: Token,
+        context: Context,
+        op: Op,
+    ) -> Result<(), Status> {
+        match op {
+            Op::Fork(_) => {
+                self.subtrees.begin(&mut self.calls, &self.snapshots, token, context, op)?
+            }
+            _ => self.rename(token, op, self.subtrees.required_owner(context)),
+        }
+        Ok(())
+    }
+
+    /// If the rename promotes a snapshot, `owner` must own all of that.
+    fn rename(&mut self, token: Token, op: Op, owner: Option<u32>) {
+        let Op::Rename { from_parent, to_parent, .. } = op else { unreachable!("not a rename") };
+        if !self.snapshots.begin_promotion(&mut self.calls, token, owner, &op) {
+            let kind = self.opens.snapshot_inodes.rename_reply(from_parent, to_parent);
+            self.calls.entry_op(token, kind, op);
+        }
+    }
+
     fn start(&mut self, token: Token, context: Context, request: Request) -> Result<(), Status> {
         if self.subtrees.handle(&mut self.calls, &self.snapshots, token, context, &request)? {
             return Ok(());
@@ -508,7 +563,7 @@ impl Translator {
                 kind.check()?;
                 let name = Name::new(name)?;
                 if let Some(fork) = self.snapshots.fork_op(parent, &name, &kind, context) {
-                    self.subtrees.snapshot(&mut self.calls, token, context, fork);
+                    self.start_in_snapdir(token, context, parent, fork);
                     return Ok(());
                 }
                 let op = create_op(parent, name, kind, mode, umask, context, CreateOrigin::Node);
@@ -540,9 +595,9 @@ impl Translator {
                 if let Some(name) = whiteout {
                     return whiteout::begin(&mut self.calls, token, context, from_parent, name, op);
                 }
-                if !self.snapshots.begin_promotion(&mut self.calls, token, context, &op) {
-                    let kind = self.opens.snapshot_inodes.rename_reply(from_parent, to_parent);
-                    self.calls.entry_op(token, kind, op);
+                match self.snapshots.promoted_by(&op) {
+                    Some((snapdir, _)) => self.start_in_snapdir(token, context, snapdir, op),
+                    None => self.rename(token, op, None),
                 }
             }
             Request::Link { ino, parent, name } => self.calls.entry_op(

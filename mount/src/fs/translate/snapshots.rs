@@ -121,28 +121,39 @@ impl Snapshots {
         Some(Op::RemoveTree(Needs(RemoveTree { parent, name, required_owner })))
     }
 
+    /// Whether owners can create a snapshot directory just by looking it up.
+    pub fn are_offered_everywhere(&self) -> bool {
+        self.name.is_some()
+    }
+
+    /// The entry that `rename` moves out of a snapshot directory, if any.
+    pub fn promoted_by(&self, rename: &Op) -> Option<(InodeId, Name)> {
+        let Op::Rename { from_parent, from_name, to_parent, to_name, mode } = rename else {
+            return None;
+        };
+        let is_exchange = *mode == RenameMode::Exchange;
+        let is_snapdir = |parent: &InodeId| self.snapdir_parents.contains_key(parent);
+        match (is_snapdir(from_parent), is_snapdir(to_parent)) {
+            (true, false) => Some((*from_parent, from_name.clone())),
+            (false, true) if is_exchange => Some((*to_parent, to_name.clone())),
+            _ => None,
+        }
+    }
+
     /// Starts the ownership check for a rename out of a snapshot directory, or returns `false` if
-    /// none is needed. A non-root user must own every file in the snapshot, or the rename would
-    /// create a directory that the user cannot remove. The check is not atomic with the rename, but
-    /// winning that race harms only the user who does it.
+    /// none is needed. `owner` must own every file in the snapshot, or the rename would create a
+    /// directory that the user cannot remove. The check is not atomic with the rename, but winning
+    /// that race harms only the user who does it.
     pub fn begin_promotion(
         &self,
         calls: &mut Calls,
         token: Token,
-        context: Context,
+        owner: Option<u32>,
         rename: &Op,
     ) -> bool {
-        let Op::Rename { from_parent, from_name, to_parent, to_name, mode } = rename else {
+        let Some(((parent, name), user)) = self.promoted_by(rename).zip(owner) else {
             return false;
         };
-        let is_exchange = *mode == RenameMode::Exchange;
-        let is_snapdir = |parent: &InodeId| self.snapdir_parents.contains_key(parent);
-        let (parent, name) = match (is_snapdir(from_parent), is_snapdir(to_parent)) {
-            (true, false) => (*from_parent, from_name.clone()),
-            (false, true) if is_exchange => (*to_parent, to_name.clone()),
-            _ => return false,
-        };
-        let Some(user) = required_owner(context) else { return false };
         let promotion = Box::new(Promotion { token, user, rename: rename.clone() });
         let query = Query::Lookup { parent, name };
         calls.call(Continuation::PromoteSnapshot(promotion), Call::Query(query));
@@ -240,7 +251,7 @@ fn is_snapshot_directory(found: &Attributes) -> bool {
 /// The user who must own everything in a subtree in order to snapshot or remove it. `None` for
 /// root, who is exempt. Also `None` for an unknown caller: the kernel has then checked write access
 /// to the snapshot directory, which only the directory's owner has.
-fn required_owner(context: Context) -> Option<u32> {
+pub(super) fn required_owner(context: Context) -> Option<u32> {
     Some(context.uid).filter(|user| ![0, Context::UNKNOWN_ID].contains(user))
 }
 

@@ -7,18 +7,25 @@
 //! That leaves the inside of the subtree. The cluster checks that the caller owns all of it, and so
 //! could grant itself any access. A snapshot keeps all permissions and is read-only, so owning its
 //! root is enough. Mount points in the subtree may hide or protect files, and are checked here.
+//! So are the modes, if a read-only mount may keep the owner from changing them.
+//!
+//! In a `.snap` that an administrator provides, with a key or `-o snapdir`, an ordinary `mkdir` or
+//! `rename` is checked by user ID alone. A caller must not gain that by creating a `.snap` here, so
+//! those get a mark, which subjects the ordinary calls to the rules above.
 
 use std::collections::VecDeque;
 
 use dfs_client::Call;
 use dfs_proto::internal::mount_commands;
 use dfs_proto::level::Needs;
+use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, XattrFlags};
 use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, Query, RemoveTree, Totals};
 
 use super::calls::{Calls, Continuation, SubtreeCall, SubtreeStep};
+use super::readable::ReadableCheck;
 use super::replies::{ReplyKind, attributes_of, stale_to_not_found};
 use super::snapshots::Snapshots;
 use crate::fs::requests::{Context, Reply, Request, Token};
@@ -31,11 +38,11 @@ const HAS_MOUNT_POINT: Status = Status::Deadlock;
 
 /// What /proc says about the caller.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Caller {
+pub struct Caller {
     /// Whether its capabilities override the owners and modes of all files.
     pub is_privileged: bool,
-    /// If so, it may have rearranged its mount table to hide mount points from us.
-    pub has_own_user_namespace: bool,
+    /// Whether any of its mounts of this file system is read-only. Requests do not name the mount.
+    pub has_read_only_mount: bool,
     /// The paths in the cluster of all directories below which it has a mount point.
     pub above_mount_points: Vec<Vec<Name>>,
 }
@@ -144,7 +151,23 @@ impl Subtrees {
         self.begin(calls, snapshots, token, context, op).map(|()| true)
     }
 
-    fn begin(
+    /// Whether the caller is known to be able to remove mounts and marks.
+    pub fn is_administrator(&self, context: Context) -> bool {
+        check_is_named(context).is_ok() && (self.identify.controls_quotas)(&context)
+    }
+
+    /// The caller's user, unless it is known to be privileged.
+    pub fn required_owner(&self, context: Context) -> Option<u32> {
+        let is_privileged = self.caller(context).is_ok_and(|caller| caller.is_privileged);
+        (!is_privileged).then_some(context.uid)
+    }
+
+    fn caller(&self, context: Context) -> Result<Caller, Status> {
+        check_is_named(context)?;
+        (self.identify.caller)(&context).ok_or(UNKNOWN_CALLER)
+    }
+
+    pub fn begin(
         &self,
         calls: &mut Calls,
         snapshots: &Snapshots,
@@ -152,17 +175,21 @@ impl Subtrees {
         context: Context,
         mut op: Op,
     ) -> Result<(), Status> {
-        check_is_named(context)?;
-        let caller = (self.identify.caller)(&context).ok_or(UNKNOWN_CALLER)?;
+        let caller = self.caller(context)?;
         let owner = (!caller.is_privileged).then_some(context.uid);
         // The cluster exempts root's snapshots and removed trees from quotas.
         let is_confined_root =
             owner.unwrap_or(0) == 0 && !(self.identify.controls_quotas)(&context);
+        // A snapshot is created inside its source, so Linux has found that mount writable.
+        let is_snapshot = match &op {
+            Op::Fork(Needs(fork)) => snapshots.directory_of(fork.parent).is_some(),
+            op => matches!(op, Op::OpenSnapshots(_)),
+        };
         let source = match &mut op {
             // Comparing paths can race with renames. A removal does not take that risk, because
             // the caller can always remove the entries one by one.
             Op::RemoveTree(Needs(removal)) => {
-                if caller.has_own_user_namespace || !caller.above_mount_points.is_empty() {
+                if !caller.above_mount_points.is_empty() {
                     return Err(HAS_MOUNT_POINT);
                 }
                 removal.required_owner = if is_confined_root { Some(context.uid) } else { owner };
@@ -170,15 +197,22 @@ impl Subtrees {
                 return Ok(());
             }
             Op::Fork(Needs(fork)) => {
-                let is_charged = is_confined_root && snapshots.directory_of(fork.parent).is_some();
+                let is_charged = is_confined_root && is_snapshot;
                 fork.required_owner = if is_charged { Some(CONFINED_ROOT) } else { owner };
                 fork.source
             }
             Op::Measure(Needs(source)) | Op::OpenSnapshots(Needs(source)) => *source,
             _ => unreachable!("not a subtree operation"),
         };
+        let readable = match owner {
+            Some(owner) if caller.has_read_only_mount && !is_snapshot => {
+                ReadableCheck::new(source, owner)
+            }
+            _ => ReadableCheck::default(),
+        };
         let (unchecked, step) = (caller.above_mount_points, SubtreeStep::Owner);
-        let call = Box::new(SubtreeCall { token, context, op, source, owner, unchecked, step });
+        let call =
+            Box::new(SubtreeCall { token, context, op, source, owner, unchecked, readable, step });
         calls.call(Continuation::Subtree(call), Call::Query(Query::Attributes { ino: source }));
         Ok(())
     }
@@ -214,7 +248,15 @@ impl Subtrees {
         match (call.step, result.map_err(stale_to_not_found)) {
             // The mount table has an outdated path, so the mount point may be anywhere.
             (SubtreeStep::MountPoints, Err(Status::NotFound)) => return Err(HAS_MOUNT_POINT),
+            // The file has been removed since it was listed.
+            (SubtreeStep::Readable, Err(Status::NotFound)) => {}
+            (SubtreeStep::Mark(_), Err(status)) if status != Status::NotFound => {
+                let undo = Op::Rmdir { parent: call.source, name: Name::snapshots() };
+                calls.call(Continuation::Background, Call::Op(undo));
+                return Err(status);
+            }
             (_, Err(status)) => return Err(status),
+            (SubtreeStep::Readable, Ok(reply)) => call.readable.on_reply(reply)?,
             (SubtreeStep::Owner, Ok(found)) => require(Some(attributes_of(found)?.uid))?,
             (SubtreeStep::MountPoints, Ok(found)) => {
                 if attributes_of(found)?.ino == call.source {
@@ -228,15 +270,31 @@ impl Subtrees {
                 calls.reply(call.token, Reply::Xattr(text.into()));
                 return Ok(None);
             }
+            (
+                SubtreeStep::Op,
+                Ok(dfs_client::Reply::Op(OpReply::Entry { attributes, created: true, .. })),
+            ) if matches!(call.op, Op::OpenSnapshots(_)) => {
+                call.step = SubtreeStep::Mark(attributes.ino);
+                calls.call(Continuation::Subtree(call), Call::Op(mark(attributes.ino)));
+                return Ok(None);
+            }
+            (SubtreeStep::Mark(ino), Ok(_)) => {
+                call.step = SubtreeStep::Op;
+                calls.call(Continuation::Subtree(call), Call::Query(Query::Attributes { ino }));
+                return Ok(None);
+            }
             (SubtreeStep::Op, Ok(entry)) => {
                 let is_partial = attributes_of(entry.clone())?.xattrs.has(XattrFlags::PARTIAL);
                 self.set(call.context, State::Done { is_partial });
                 return Ok(Some(entry));
             }
         }
-        let (step, next) = match call.unchecked.pop() {
-            Some(path) => (SubtreeStep::MountPoints, Call::Query(Query::Resolve { path })),
-            None => (SubtreeStep::Op, Call::Op(call.op.clone())),
+        let (step, next) = if let Some(path) = call.unchecked.pop() {
+            (SubtreeStep::MountPoints, Call::Query(Query::Resolve { path }))
+        } else if let Some(query) = call.readable.next_query() {
+            (SubtreeStep::Readable, Call::Query(query))
+        } else {
+            (SubtreeStep::Op, Call::Op(call.op.clone()))
         };
         call.step = step;
         calls.call(Continuation::Subtree(call), next);
@@ -256,6 +314,22 @@ impl Subtrees {
         self.take(context);
         self.threads.truncate(ANNOUNCEMENTS_MAX - 1);
         self.threads.push_front((context, state));
+    }
+}
+
+/// The attribute of a `.snap` that was created without a key. Removing it needs `CAP_SYS_ADMIN`.
+pub(super) fn keyless_mark() -> XattrName {
+    XattrName::new("trusted.dfs.keyless").expect("a valid name")
+}
+
+fn mark(snapdir: InodeId) -> Op {
+    Op::SetXattr {
+        ino: snapdir,
+        name: keyless_mark(),
+        value: "1".into(),
+        condition: Default::default(),
+        kill_setgid: false,
+        required_owner: None,
     }
 }
 
@@ -350,6 +424,8 @@ mod tests {
         let (parent, kind) = (found.ino, NewKind::Directory);
         let mkdir = Request::MakeNode { parent, name: "one".into(), kind, mode: 0o755, umask: 0 };
         harness.translator.on_request(0, Context { uid: 0, ..ANN }, mkdir);
+        let (read_mark, _) = harness.expect_call();
+        harness.complete(read_mark, Err(Status::NoData));
         for owner in [Some(CONFINED_ROOT), None] {
             let (id, call) = harness.expect_call();
             assert!(matches!(call, Call::Op(Op::Fork(Needs(it))) if it.required_owner == owner));

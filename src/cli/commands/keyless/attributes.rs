@@ -27,8 +27,8 @@ pub fn explain(what: impl fmt::Display, error: &io::Error) -> Failure {
     let cause = match error.raw_os_error().unwrap_or_default() {
         libc::EOPNOTSUPP => "this needs a key, or a newer release of the mount and the nodes",
         libc::ENXIO => {
-            "this needs a key, because the mount cannot identify you: it has the option idmap, or \
-             cannot see your process or its mounts"
+            "this needs a key, because the mount cannot identify you: you are in a user \
+             namespace, or it has the option idmap, or cannot see your process or its mounts"
         }
         libc::EDEADLK => "this needs a key, because the directory may contain a mount point",
         libc::EXDEV => "the paths are on different mounts, or their quotas would be nested",
