@@ -39,7 +39,7 @@ use std::task::{Context as Poller, Poll, Waker};
 use dfs_client::{Call, Config, Reply};
 use dfs_mount::fs::kernel_cache::SizeExtension;
 use dfs_mount::fs::requests::{
-    CachePolicy, KernelInvalidation, Reply as FuseReply, Request, WriteKind,
+    CachePolicy, Context, KernelInvalidation, Reply as FuseReply, Request, WriteKind,
 };
 use dfs_mount::fs::translate::Options;
 use dfs_mount::fs::{Fs, FsOutput};
@@ -177,6 +177,11 @@ impl Mount {
     /// Starves the threads that remove dentries for up to this long, before and after each removal.
     pub fn delay_removals(&mut self, longest: std::time::Duration) {
         self.kernel.state(|state| state.removal_delay = longest);
+    }
+
+    /// Sets what /proc says about the applications.
+    pub fn identify_callers(&mut self, caller: fn(&Context) -> Option<internal::Caller>) {
+        internal::identify_callers(&mut self.fs, caller);
     }
 
     /// Applies the `nocache` option. Must precede the first call.

@@ -59,7 +59,7 @@ pub(super) async fn retry_stale<T>(call: impl AsyncFn() -> Result<T, Status>) ->
 impl Kernel {
     /// Runs a call of the workload. The random number `choice` selects among application behaviors,
     /// such as whether to leave a file open.
-    pub(super) async fn call(&self, call: Call, choice: u64) -> Result<Reply, Status> {
+    pub async fn call(&self, call: Call, choice: u64) -> Result<Reply, Status> {
         // The kernel may have evicted the inode. A real application would first reach it again
         // through a path or a file handle.
         for ino in inodes_of(&call).into_iter().flatten() {

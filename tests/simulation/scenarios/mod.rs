@@ -8,6 +8,7 @@ pub mod failover;
 pub mod forks;
 mod formation;
 pub mod kept_pages;
+mod keyless;
 mod library_sessions;
 pub mod locks;
 mod names;
