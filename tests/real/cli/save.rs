@@ -431,6 +431,23 @@ fn damaged_save_requires_partial() {
 }
 
 #[test]
+fn save_that_a_restore_found_damaged_does_not_supersede_an_intact_one() {
+    let (saves, lost, new) = (TempDir::new(), Cluster::start(1), Cluster::start(1));
+    let target = text(saves.path());
+    let versions = [1, 2].map(|seed| random_bytes(seed, 100 * KIB));
+    let [intact, _] = versions.each_ref().map(|bytes| {
+        lost.dfs_input(&["put", "-", "/file"], bytes).ok();
+        lost.dfs_json(&["save", target])["save"].as_str().unwrap().to_string()
+    });
+    damage(saves.path(), &versions[1][..100]);
+    new.dfs(&["restore", target, "--partial"]).ok();
+    // A save by hand does not scrub, so only the restore can have found the damage.
+    new.dfs(&["save", target, "--keep", "1", "--allow-empty"]).ok();
+    new.dfs(&["restore", target, "/file", "--save", &intact]).ok();
+    assert!(new.dfs_ok(&["cat", "/file"]) == versions[0]);
+}
+
+#[test]
 fn lost_file_is_reported_and_can_be_skipped() {
     let options = Options { extra: vec!["--debug-faults"], ..Options::default() };
     let saves = TempDir::new();
