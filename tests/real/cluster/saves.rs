@@ -172,6 +172,19 @@ impl Fleet {
         });
     }
 
+    /// Saves, and runs the task with which a standby copies that save from `$/a` to `directory`.
+    fn save_and_copy(&self, directory: &str) {
+        self.dfs("save --now").ok();
+        let manifest = self.newest_manifest("a");
+        let save: Value = serde_json::from_slice(&fs::read(&manifest).unwrap()).unwrap();
+        let [id, series] = ["cluster", "series"]
+            .map(|key| u128::from_str_radix(save[key].as_str().unwrap(), 16).unwrap());
+        let name = manifest.file_name().unwrap().display();
+        let task = format!(r#"{{"Copy":{{"name":"{name}","cluster":{id},"series":{series}}}}}"#);
+        let order = format!(r#"{{"task":{task},"cluster":{id},"version":0,"index":0,"wanted":0}}"#);
+        self.dfs(&format!("save-task {directory} {order}")).ok();
+    }
+
     fn reboot(&mut self) {
         self.cut_power();
         self.boot(&ALL);
@@ -500,6 +513,30 @@ fn a_save_that_a_restore_passed_over_is_kept_and_reported() {
     fleet.dfs("save --now").ok();
     fleet.dfs("restore --check $/b /precious").ok();
     fleet.await_problem("SAVE_LATE", "never restored");
+}
+
+#[test]
+fn a_standbys_copy_is_kept_only_if_a_restore_passed_over_its_original() {
+    let mut fleet = Fleet::start(["--saves $/a", "", ""]);
+    fleet.put("file", 10);
+    fleet.save_and_copy("$/c");
+    let restored = fleet.newest_manifest("a");
+    fleet.put("precious", 10);
+    fleet.save_and_copy("$/b");
+    fleet.cut_power();
+    while fleet.newest_manifest("a") != restored {
+        fs::remove_file(fleet.newest_manifest("a")).unwrap();
+    }
+    fleet.boot(&ALL);
+    fleet.assert_files(&["file"]);
+    fleet.save_past_other_disk();
+    fleet.reboot();
+    fleet.await_healthy();
+    (0..6).for_each(|_| fleet.save_and_copy("$/b"));
+    fleet.dfs("restore $/b /precious").ok();
+    fleet.save_and_copy("$/c");
+    let is_marked = |saves| names(&fleet.path(saves)).iter().any(|it| it.ends_with(".unrestored"));
+    assert!(is_marked("b/saves") && !is_marked("c/saves"));
 }
 
 #[test]

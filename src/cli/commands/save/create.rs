@@ -191,8 +191,8 @@ impl Job<'_> {
         let saving = saving.max(cluster.report.findings.0.compression_saving.0);
         save.time = time;
         save.compressed = saving > 0;
-        cluster.describe(&mut save, &saved, options.previous.map(|save| save.series));
         save.copy = options.is_copy;
+        cluster.describe(&mut save, &saved, options.previous.map(|save| save.series));
         let packs = if options.keep.is_some() { writer.finish_repacked() } else { writer.finish() };
         save.packs = packs?;
         saved.bytes_written = writer.bytes_written;

@@ -481,6 +481,9 @@ pub struct Manifest {
     /// Whether a standby saver wrote this after the save of the same name.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copy: bool,
+    /// In a copy, what the cluster had reported as saved. Release 0.4.0 did not record it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub original: Option<Version>,
 }
 
 /// Release 0.4.0 recorded a dead mount as a flaw, although the save had every synced byte.
@@ -520,6 +523,22 @@ impl Manifest {
             (1.., _) => Quality::LacksFiles,
             (0, Some(_)) => Quality::Inconsistent,
             (0, None) => Quality::Complete,
+        }
+    }
+
+    /// The changes for which users rely on this save. A copy is a little ahead of them.
+    pub fn version(&self) -> Option<&Version> {
+        self.original.as_ref().or(self.includes.first())
+    }
+
+    /// Whether a version vector has all changes of [`Self::version`], if it tells.
+    pub fn is_in(&self, vector: &[Version]) -> Option<bool> {
+        let own = self.version()?;
+        let find = |cluster: &str| vector.iter().find(|it| it.cluster == cluster);
+        match find(&own.cluster) {
+            Some(known) => Some(known.index >= own.index),
+            // A cluster that copies its predecessor's save has had those files from its start.
+            None => find(&self.cluster).map(|_| true),
         }
     }
 

@@ -324,8 +324,8 @@ impl Child {
         save.is_partial = saved.is_partial;
         let id = self.order.cluster.to_string();
         let mut manifest = Manifest::new(started.to_string(), id, b"", Default::default());
-        cluster.describe(&mut manifest, &saved, Some(previous.series));
         manifest.copy = matches!(self.order.task, Task::Copy(_));
+        cluster.describe(&mut manifest, &saved, Some(previous.series));
         let after = previous.name.clone().max(disk.inspect()?.id.name).parse().unwrap_or(0);
         let name = match manifest.copy {
             true => previous.name.clone(),

@@ -171,8 +171,8 @@ impl Disk {
     fn prune(&mut self, keep: Keep, ledger: &Ledger) {
         for (save, verdict) in retention::plan(&self.list(), keep) {
             let name = &save.file_name;
-            let Manifest { cluster, series, includes, base, copy, flaw, .. } = &save.manifest;
-            tracing::info!(name, ?verdict, cluster, series, ?includes, ?base, copy, flaw);
+            let Manifest { cluster, series, includes, base, original, flaw, .. } = &save.manifest;
+            tracing::info!(name, ?verdict, cluster, series, ?includes, ?base, ?original, flaw);
             match verdict {
                 Verdict::Recent | Verdict::Irreplaceable => continue,
                 Verdict::PassedOver => self.set_aside(name, UNRESTORED),

@@ -10,7 +10,7 @@
 //! - The versions of its own and earlier clusters that it includes, as a version vector.
 //!
 //! A *copy* is what a standby saver writes under the name of a save that it lacks. It is read from
-//! the cluster, so it is a little ahead of its original.
+//! the cluster, so it is a little ahead of its original. Only the original's changes count as saved.
 
 pub mod retention;
 pub mod tasks;
@@ -76,6 +76,17 @@ impl Save {
     /// Whether this is the base, or an earlier save of the same cluster.
     fn leads_to(&self, base: &Base) -> bool {
         self.manifest.cluster == base.cluster && self.name() <= base.name.as_str()
+    }
+
+    /// Whether this is a copy whose original a cluster with this ancestry has restored.
+    fn is_copy_in(&self, includes: &[Version], base: Option<&Base>) -> bool {
+        let save = &self.manifest;
+        save.copy
+            && (base.is_some_and(|base| base.name == self.name())
+                || match save.original {
+                    Some(_) => save.is_in(includes) == Some(true),
+                    None => base.is_none_or(|base| self.leads_to(base)),
+                })
     }
 }
 

@@ -63,7 +63,7 @@ pub fn plan(listing: &Listing, keep: Keep) -> Vec<(&Save, Verdict<'_>)> {
         let count = counts.entry(group).or_default();
         *count += 1;
         let later = &saves[..position];
-        let verdict = if is_passed_over(&save.manifest, later) {
+        let verdict = if is_passed_over(save, later) {
             Verdict::PassedOver
         } else if *count <= limit {
             Verdict::Recent
@@ -92,38 +92,39 @@ fn supersedes(later: &Save, earlier: &Save) -> bool {
     let (new, old) = (&later.manifest, &earlier.manifest);
     let continues = if new.cluster == old.cluster {
         // Of two overlapping saves, the one that began first can get the later name.
-        includes(new, old) != Some(false)
+        old.is_in(&new.includes) != Some(false)
     } else {
         let base = new.base.as_ref().filter(|base| base.quality >= old.quality());
         new.series() == old.series() && !later.is_unrestored()
             || base.is_some_and(|base| earlier.leads_to(base))
-            || includes(new, old) == Some(true)
+            || old.is_in(&new.includes) == Some(true)
     };
     continues && new.quality() >= old.quality() && (later.is_intact || !earlier.is_intact)
 }
 
-/// Whether `new` has all changes that `old` has, if their versions tell.
-fn includes(new: &Manifest, old: &Manifest) -> Option<bool> {
-    let own = old.includes.first()?;
-    Some(new.includes.iter().find(|it| it.cluster == own.cluster)?.index >= own.index)
-}
-
 /// Whether a later cluster of the series has started from an earlier save, and none has this one.
-fn is_passed_over(save: &Manifest, later: &[&Save]) -> bool {
-    let mut later = later.iter().map(|other| &other.manifest);
-    // A copy is always a little ahead of its original.
-    if save.copy || later.clone().any(|other| includes(other, save) == Some(true)) {
+fn is_passed_over(found: &Save, later: &[&Save]) -> bool {
+    let save = &found.manifest;
+    let has_it = |other: &Manifest| {
+        save.is_in(&other.includes) == Some(true)
+            || other.cluster != save.cluster
+                && found.is_copy_in(&other.includes, other.base.as_ref())
+    };
+    if later.iter().any(|other| has_it(&other.manifest) && (other.is_intact || !found.is_intact)) {
         return false;
     }
+    let mut later = later.iter().map(|other| &other.manifest);
     // Version vectors omit the IDs from before a recovery.
-    let was_recovered = later.clone().any(|other| other.lineage.contains(&save.cluster));
+    let was_recovered = save
+        .version()
+        .is_some_and(|version| later.clone().any(|other| other.lineage.contains(&version.cluster)));
     let has_missed_it = |other: &Manifest| {
         let is_known = |cluster: &str| other.includes.iter().any(|it| it.cluster == cluster);
         // Releases that recorded no base recorded no lineage either.
         let has_branched_off = other.base.is_some()
             && !was_recovered
             && save.includes.iter().any(|ancestor| is_known(&ancestor.cluster));
-        has_branched_off || includes(other, save) == Some(false)
+        !has_it(other) && (has_branched_off || save.is_in(&other.includes) == Some(false))
     };
     later.any(|it| it.series() == save.series() && it.cluster != save.cluster && has_missed_it(it))
 }

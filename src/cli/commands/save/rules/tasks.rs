@@ -173,11 +173,13 @@ impl Cluster {
         }
         let inherited = &self.ancestry.includes;
         let is_in_series = save.series() == state.newest.series.to_string();
+        let is_earlier = is_in_series && name < base;
         match save.includes.first() {
             Some(version) if !is_in_series => version.is_in(inherited),
-            Some(_) if !save.copy => inherited.iter().any(|it| it.cluster == save.cluster),
-            // A copy is ahead of its original, and earlier releases recorded no versions.
-            _ => is_in_series && name < base && (save.copy || !save.chunks),
+            _ if is_earlier && found.is_copy_in(inherited, self.ancestry.base.as_ref()) => true,
+            Some(_) => inherited.iter().any(|it| it.cluster == save.cluster),
+            // Earlier releases recorded no versions.
+            None => is_earlier && !save.chunks,
         }
     }
 
@@ -188,12 +190,24 @@ impl Cluster {
         is_related(&last.cluster) || is_related(last.series())
     }
 
+    /// The changes that the status reports as saved.
+    fn saved_version(&self) -> Version {
+        let SavesState { newest, saved, .. } = self.state();
+        let cluster = newest.cluster.to_string();
+        if self.is_own(&cluster) {
+            return Version { cluster, index: saved.unwrap_or(self.report.applied) };
+        }
+        let start = Version { cluster: self.report.cluster.to_string(), index: 0 };
+        self.ancestry.includes.first().cloned().unwrap_or(start)
+    }
+
     /// Records how good a save is, and what it continues. It must have begun after the report.
     pub fn describe(&self, save: &mut Manifest, saved: &Saved, series: Option<ClusterId>) {
         save.series = series.map(|series| series.to_string());
         save.lineage = self.report.recovery.lineage.iter().map(ToString::to_string).collect();
         save.flaw = saved.flaw();
         save.left_out = (saved.unreadable.len() + saved.outdated.len()) as u64;
+        save.original = save.copy.then(|| self.saved_version());
         if series.is_some() {
             save.base = self.ancestry.base.clone();
         }

@@ -114,10 +114,7 @@ impl Operator {
             self.put(&later, 100);
             self.save_everywhere();
         }
-        let saver = status(&self.site).and_then(|saves| saves.saver);
-        let mut savers = self.site.savers.by_machine.iter();
-        let (_, saver) = savers.find(|it| Some(address(*it.0, 0)) == saver).expect("a saver");
-        let disk = saver.disk.clone();
+        let disk = self.any_disk();
         self.cut_power(usize::MAX);
         self.site.savers.shared.flaw.take();
         let mut current = disk.borrow().saves.clone();
