@@ -198,9 +198,15 @@ impl Job<'_> {
         saved.bytes_written = writer.bytes_written;
         let PackWriter { ref disk, packs, .. } = writer;
         drop(packs);
-        let published = match options.previous.filter(|_| options.is_copy) {
-            Some(original) => repository.publish_as(disk, &work, &save, Some(&original.name)),
-            None => repository.publish(disk, &work, &save),
+        let published = match options.previous {
+            Some(original) if options.is_copy => {
+                repository.publish_as(disk, &work, &save, Some(&original.name))
+            }
+            Some(_) if cluster.is_overtaken(&repository.list(b"")?) => {
+                tracing::debug!("dropping the save, because a later one has overtaken it");
+                return Ok(Saved { is_overtaken: true, ..saved });
+            }
+            _ => repository.publish(disk, &work, &save),
         };
         saved.name = published?;
         if let Some(count) = options.keep {

@@ -27,6 +27,8 @@ pub struct Saved {
     pub is_partial: bool,
     /// If the live tree was saved, the reason why no snapshot could be taken.
     pub snapshot_error: Option<Status>,
+    /// Whether an automatic save was dropped, because another saver has written a later one.
+    pub is_overtaken: bool,
 }
 
 /// The result of `dfs restore`.

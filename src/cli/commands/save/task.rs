@@ -204,6 +204,9 @@ fn save(
             saved => break saved?,
         }
     };
+    if saved.is_overtaken {
+        return inspect(directory, Depth::Packs);
+    }
     let unhealed = heal_failure.filter(|_| options.partial);
     let unhealed = unhealed.map(|why| format!("could not be used to put lost data back: {why}"));
     let needs_healing = unhealed.is_some();

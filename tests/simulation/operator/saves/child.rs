@@ -35,6 +35,15 @@ pub enum Flaw {
     Unreadable,
 }
 
+/// Holds up one save after it has read the files.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub enum Hang {
+    #[default]
+    None,
+    NextSave,
+    Hanging,
+}
+
 /// What the operator and all children have in common.
 #[derive(Default)]
 pub struct Shared {
@@ -43,6 +52,7 @@ pub struct Shared {
     pub flaw: RefCell<Option<(String, Flaw)>>,
     /// Whether automatic restores fail, as if the save were too large.
     pub refuses_restores: Cell<bool>,
+    pub hang: Cell<Hang>,
 }
 
 pub struct Child {
@@ -277,7 +287,6 @@ impl Child {
 
     async fn write(&self, previous: &SaveId) -> Result<Newest, String> {
         let started = self.now.get();
-        let written = self.disk.borrow().written;
         let has_healed = self.heal().await.is_ok();
         let cluster = self.cluster().await?;
         let is_partial = health::lost_chunks(&cluster.report) > 0;
@@ -308,6 +317,10 @@ impl Child {
                 other => return Err(format!("cannot read {name}: {other:?}")),
             }
         }
+        if self.shared.hang.get() == Hang::NextSave && matches!(self.order.task, Task::Save(_)) {
+            self.shared.hang.set(Hang::Hanging);
+            until(|| self.shared.hang.get() == Hang::None).await;
+        }
         let mut disk = self.disk.borrow_mut();
         if disk.mounts != self.mounts {
             return Err("the work directory is gone".into());
@@ -320,7 +333,6 @@ impl Child {
             }
         }
         save.is_complete = saved.snapshot_error.is_none() && saved.unreadable.is_empty();
-        save.overtaken_by = (disk.written - written) as usize;
         save.is_partial = saved.is_partial;
         let id = self.order.cluster.to_string();
         let mut manifest = Manifest::new(started.to_string(), id, b"", Default::default());
@@ -329,6 +341,7 @@ impl Child {
         let after = previous.name.clone().max(disk.inspect()?.id.name).parse().unwrap_or(0);
         let name = match manifest.copy {
             true => previous.name.clone(),
+            false if cluster.is_overtaken(&disk.list()) => return disk.inspect(),
             false => format!("{:08}", (started / SECOND).max(after + 1)),
         };
         let mut newest = Newest::of(&name, &manifest);

@@ -25,8 +25,6 @@ pub struct Save {
     pub is_complete: bool,
     /// Whether that snapshot has skipped a dead mount.
     pub is_partial: bool,
-    /// How many saves the disk got while this one ran. They may have newer files.
-    pub overtaken_by: usize,
 }
 
 impl Save {

@@ -50,7 +50,7 @@ impl Ledger {
         let better = if new.is_complete { 0 } else { 2 };
         // The status asks the operator to deal with these.
         let reported = names.clone().filter(|name| name.ends_with(".unrestored")).count();
-        let bound = self.keep + self.losses + better + reported + new.overtaken_by;
+        let bound = self.keep + self.losses + better + reported;
         assert!(saves.len() <= bound, "more than {bound} saves: {names:?}");
     }
 }

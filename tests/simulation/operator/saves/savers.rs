@@ -14,7 +14,7 @@ use dfs_proto::health::{self, Severity};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 
-use super::child::{Child, Shared};
+use super::child::{Child, Hang, Shared};
 use super::disk::{Condition, Disk, Files};
 use crate::operator::machine::{address, client_host, hosts};
 use crate::world::network::Pid;
@@ -75,8 +75,8 @@ impl Savers {
 
     /// Checks that a healthy cluster's files reach the disk of every saver in time.
     pub fn check(&mut self, world: &World, leader: Option<&Node>) -> Result<(), String> {
-        let is_hung =
-            self.by_machine.values().any(|it| it.disk.borrow().condition == Condition::Hung);
+        let is_hung = self.shared.hang.get() == Hang::Hanging
+            || self.by_machine.values().any(|it| it.disk.borrow().condition == Condition::Hung);
         let leader = leader.filter(|leader| !self.by_machine.is_empty() && is_healthy(leader));
         let due = world.now + self.lag_max();
         for (&machine, saver) in &mut self.by_machine {

@@ -190,6 +190,19 @@ impl Cluster {
         is_related(&last.cluster) || is_related(last.series())
     }
 
+    /// Whether another saver has written later files into the directory since the report. A save
+    /// that began then must be dropped: it would get the later name, and a restore would use it.
+    pub fn is_overtaken(&self, listing: &Listing) -> bool {
+        let cluster = self.report.cluster.to_string();
+        let is_later = |it: &Version| it.cluster == cluster && it.index > self.report.applied;
+        let saves = listing.newest_first().into_iter().filter(|save| !save.is_set_aside());
+        saves
+            .take_while(|it| {
+                it.is_intact && it.manifest.cluster == cluster && it.manifest.series.is_some()
+            })
+            .any(|save| save.manifest.version().is_some_and(is_later))
+    }
+
     /// The changes that the status reports as saved.
     fn saved_version(&self) -> Version {
         let SavesState { newest, saved, .. } = self.state();

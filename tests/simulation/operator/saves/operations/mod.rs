@@ -37,7 +37,7 @@ const MEMORY: u64 = 8 << 20;
 /// Returns `None` if the operation does not apply to the cluster.
 type Operation = fn(&mut Operator) -> Option<()>;
 
-pub const OPERATIONS: [(&str, Operation); 18] = [
+pub const OPERATIONS: [(&str, Operation); 19] = [
     ("cut all power", Operator::cut_all_power),
     ("lose a disk with the power", Operator::lose_disk_with_power),
     ("mount the disks late", Operator::mount_late),
@@ -55,6 +55,7 @@ pub const OPERATIONS: [(&str, Operation); 18] = [
     ("restore a flawed save", Operator::restore_flawed_save),
     ("restore by hand", Operator::restore_by_hand),
     ("pass over a save", Operator::pass_over_save),
+    ("overtake a hung save", Operator::overtake_hung_save),
     ("shrink a disk", Operator::shrink_disk),
 ];
 

@@ -5,7 +5,7 @@ use dfs_cli::internal::saves::{Ancestry, UNRESTORED};
 
 use super::*;
 use crate::calls::delegated_create;
-use crate::operator::saves::child::{Flaw, record_restore};
+use crate::operator::saves::child::{Flaw, Hang, record_restore};
 
 impl Operator {
     /// A mount dies with a write delegation, after it has synced.
@@ -139,6 +139,26 @@ impl Operator {
         }
         disk.borrow_mut().saves.retain(|name, _| !name.ends_with(UNRESTORED));
         self.rotate_saves();
+        Some(())
+    }
+
+    /// A saver hangs before it publishes, and a standby saves later files in the same directory.
+    /// The power fails as soon as the first has finished.
+    pub(super) fn overtake_hung_save(&mut self) -> Option<()> {
+        let is_shared = !self.has_other_disk(&self.disks()[0]);
+        if !is_shared || self.site.savers.by_machine.range(..LISTED).count() < 2 {
+            return None;
+        }
+        self.settle();
+        let shared = self.site.savers.shared.clone();
+        shared.hang.set(Hang::NextSave);
+        self.change_files();
+        self.site.expect("a hung save", |_| shared.hang.get() == Hang::Hanging);
+        self.change_files();
+        self.site.expect("a standby's save", is_saved);
+        shared.hang.set(Hang::None);
+        self.site.savers.advance(&mut self.site.world);
+        self.restart();
         Some(())
     }
 
