@@ -136,29 +136,65 @@ fn save_that_may_not_fit_again_warns() {
     assert!(warns());
 }
 
+/// The bytes that a first save, a second one and a restore read. Also returns the restored cluster.
+fn bytes_read(cluster: &Cluster) -> ([u64; 3], Cluster) {
+    let (saves, (other, _)) = (TempDir::new(), start("64MiB"));
+    let steps = [(cluster, "save"), (cluster, "save"), (&other, "restore")];
+    let bytes = steps.map(|(cluster, command)| {
+        // The shell's counters include its finished children.
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", r#""$@" >&2; cat /proc/$$/io"#, "sh"]).arg(program("dfs"));
+        shell.args(["--nodes", &cluster.addresses(), command, text(saves.path())]);
+        let output = shell.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let counters = String::from_utf8(output.stdout).unwrap();
+        counters.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
+    });
+    (bytes, other)
+}
+
 #[test]
 fn untouched_forks_and_snapshots_add_few_reads() {
     let (files, (cluster, _)) = (TempDir::new(), start("64MiB"));
     (0..1000).for_each(|name| _ = files.file(&name.to_string(), &[b'x'; 200]));
     cluster.dfs_ok(&["put", "-r", text(files.path()), "/source"]);
-    let bytes_read = || {
-        let (saves, (other, _)) = (TempDir::new(), start("64MiB"));
-        [(&cluster, "save"), (&cluster, "save"), (&other, "restore")].map(|(cluster, command)| {
-            // The shell's counters include its finished children.
-            let mut shell = Command::new("sh");
-            shell.args(["-ec", r#""$@" >&2; cat /proc/$$/io"#, "sh"]).arg(program("dfs"));
-            shell.args(["--nodes", &cluster.addresses(), command, text(saves.path())]);
-            let output = shell.output().unwrap();
-            assert!(output.status.success(), "{output:?}");
-            let counters = String::from_utf8(output.stdout).unwrap();
-            counters.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()
-        })
-    };
-    let alone = bytes_read();
+    let (alone, _) = bytes_read(&cluster);
     for name in (0..24).map(|number| number.to_string()) {
         cluster.dfs_ok(&["fork", "/source", &name]);
         cluster.dfs_ok(&["snapshot", "/source", &name]);
     }
-    let shared = bytes_read();
+    let (shared, _) = bytes_read(&cluster);
     assert!((0..3).all(|at| shared[at] <= 2 * alone[at] + 48 * 1024), "{alone:?}, {shared:?}");
+}
+
+#[test]
+fn versions_of_a_large_directory_add_few_reads_and_keep_their_differences() {
+    require!(Fuse);
+    let (cluster, _) = start("64MiB");
+    let mount = Mount::new(&cluster);
+    let at = |name: usize| mount.path().join(format!("flat/{name:04}"));
+    fs::create_dir_all(at(901)).unwrap();
+    (0..1100).for_each(|name| fs::write(at(2 * name), [b'x'; 900]).unwrap());
+    let (alone, _) = bytes_read(&cluster);
+    // The first changes are at the end of a page and of the directory.
+    let changes: [&dyn Fn() -> io::Result<()>; 5] = [
+        &|| fs::write(at(1022), [b'y'; 900]),
+        &|| fs::remove_file(at(2198)),
+        &|| fs::rename(at(600), at(601)),
+        &|| fs::write(at(901).join("below"), "new"),
+        &|| fs::hard_link(at(1500), at(1501)),
+    ];
+    for (number, change) in changes.iter().enumerate() {
+        cluster.dfs_ok(&["snapshot", "/flat", &number.to_string()]);
+        change().unwrap();
+    }
+    let (shared, _) = bytes_read(&cluster);
+    // A first save reads the live files and the oldest snapshot, and lists the others.
+    assert!((0..3).all(|at| shared[at] <= [3, 2, 2][at] * alone[at]), "{alone:?}, {shared:?}");
+    cluster.dfs_ok(&["fork", "/flat", "/fork"]);
+    let (_, other) = bytes_read(&cluster);
+    let copy = Mount::new(&other);
+    for path in (0..5).map(|number| format!("flat/.snap/{number}")).chain([String::new()]) {
+        assert_eq!(describe(&mount.path().join(&path)), describe(&copy.path().join(&path)));
+    }
 }

@@ -20,6 +20,8 @@ use super::packs::{PackWriter, Packs};
 /// Version of the rules by which entries are saved. It is part of each snapshot directory's
 /// fingerprint, so raising it makes the next save rescan all directories.
 const ENTRY_VERSION: u64 = 2;
+/// Smaller directories are not worth splitting into lists that their versions can share.
+pub const LARGE_DIRECTORY_ENTRIES: usize = 128;
 
 /// Identifies an entry across saves.
 #[derive(Clone, Copy, Debug)]
@@ -62,9 +64,16 @@ impl EntryKey {
         }
     }
 
-    /// Whether to end the list object after this entry. The boundaries are content-defined, so
-    /// removing an entry leaves the other lists unchanged. A list has 512 entries on average.
-    pub fn ends_list(self, name: &[u8]) -> bool {
+    /// Whether to end the list object after this entry, which has this `position` in its directory.
+    /// The boundaries are content-defined, so removing an entry leaves the other lists unchanged.
+    ///
+    /// Each version of a directory stores its changed lists, and the names of all. To keep both
+    /// small, the average list grows from 32 entries to 512 between positions 2^14 and 2^17.
+    pub fn ends_list(self, name: &[u8], position: usize) -> bool {
+        if position < LARGE_DIRECTORY_ENTRIES {
+            return false;
+        }
+        let zero_bits = position.ilog2().clamp(13, 17) - 8;
         let key = match self {
             EntryKey::Live(cookie) => cookie.0.wrapping_mul(0x9e37_79b9_7f4a_7c15),
             EntryKey::Snapshot(_) => {
@@ -72,7 +81,7 @@ impl EntryKey {
                 u64::from_le_bytes(std::array::from_fn(|at| hash[at]))
             }
         };
-        key >> 55 == 0
+        key.leading_zeros() >= zero_bits
     }
 }
 
@@ -80,11 +89,13 @@ impl EntryKey {
 pub struct PreviousEntries {
     lists: VecDeque<ObjectName>,
     entries: VecDeque<Entry>,
+    /// Lists whose entries will not be looked up.
+    pub skipped: HashSet<ObjectName>,
 }
 
 impl PreviousEntries {
     pub fn new(lists: Vec<ObjectName>) -> Self {
-        PreviousEntries { lists: lists.into(), entries: VecDeque::new() }
+        PreviousEntries { lists: lists.into(), entries: VecDeque::new(), skipped: HashSet::new() }
     }
 
     /// Advances to the matching entry, if there is one. Must be called in listing order.
@@ -100,9 +111,11 @@ impl PreviousEntries {
                     Ordering::Less => {}
                 }
             }
-            // If a list is damaged, its files are read again.
-            let list = writer.read(self.lists.pop_front()?).ok()?;
-            self.entries = format::parse_entries(&list).ok()?.into();
+            let list = self.lists.pop_front()?;
+            if !self.skipped.remove(&list) {
+                // If a list is damaged, its files are read again.
+                self.entries = format::parse_entries(&writer.read(list).ok()?).ok()?.into();
+            }
         }
     }
 }

@@ -22,6 +22,7 @@ pub mod format;
 mod heal;
 pub mod history;
 mod incremental;
+mod known_lists;
 mod packs;
 mod pins;
 mod prune;

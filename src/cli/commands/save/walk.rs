@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use dfs_client::internal::DataCall;
 use dfs_client::{Call, Client, ReadDir, Reply};
+use dfs_proto::limits::READDIR_ENTRIES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
@@ -22,8 +23,10 @@ use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 use super::attempt::AttemptError;
 use super::format::{Entry, Extent, Fingerprint, ObjectName, Xattr};
 use super::incremental::{
-    EarlierVersions, EntryKey, ListTotals, PreviousEntries, UsedLists, is_compact,
+    EarlierVersions, EntryKey, LARGE_DIRECTORY_ENTRIES, ListTotals, PreviousEntries, UsedLists,
+    is_compact,
 };
+use super::known_lists::{KnownLists, Listed, Match, Signature, StoredList};
 use super::packs::PackWriter;
 use super::pins::Pins;
 use super::report::Saved;
@@ -66,6 +69,8 @@ pub struct Saver<'a> {
     /// The snapshot directories saved so far. Unmodified forks share a fingerprint, so only one of
     /// them is walked.
     saved_subtrees: HashMap<Fingerprint, Subtree>,
+    /// `Some` while users' snapshots are saved.
+    known_lists: Option<KnownLists>,
     pub used_lists: UsedLists,
     /// Whether the source is a snapshot rather than the live tree.
     pub is_snapshot: bool,
@@ -106,6 +111,16 @@ struct Item<'a> {
     children: Option<(ReadDir<'a>, PreviousEntries)>,
 }
 
+/// A list object that is being built.
+#[derive(Default)]
+struct OpenList {
+    lines: Vec<u8>,
+    totals: ListTotals,
+    signature: Signature,
+    files: u64,
+    bytes: u64,
+}
+
 /// A directory that is being saved.
 struct Directory<'a> {
     item: Item<'a>,
@@ -114,9 +129,13 @@ struct Directory<'a> {
     previous: PreviousEntries,
     /// Entries of the current page that have yet to be appended to `list`.
     items: VecDeque<Item<'a>>,
-    /// The list object being built, as JSON lines.
-    list: Vec<u8>,
-    list_totals: ListTotals,
+    /// Stored lists that go between the `items`, each with the cookie of its first entry.
+    reused: VecDeque<(Cookie, StoredList)>,
+    /// The end of the last page, if it may be the start of a stored list.
+    undecided: Vec<Listed>,
+    list: OpenList,
+    /// The totals of the finished lists.
+    entries: usize,
     files: u64,
     bytes: u64,
     /// Whether listed entries vanished before they were read. The whole directory may have been
@@ -141,13 +160,22 @@ impl<'a> Directory<'a> {
             listing,
             previous,
             items: VecDeque::new(),
-            list: Vec::new(),
-            list_totals: ListTotals::default(),
+            reused: VecDeque::new(),
+            undecided: Vec::new(),
+            list: OpenList::default(),
+            entries: 0,
             files: 0,
             bytes: 0,
             entries_vanished: false,
             problem_count,
         }
+    }
+
+    fn append(&mut self, list: StoredList) {
+        self.item.entry.names.push(list.object);
+        self.entries += list.entries;
+        self.files += list.files;
+        self.bytes += list.bytes;
     }
 
     /// Returns the directory's finished entry. `problem_count` is the current value of
@@ -211,6 +239,7 @@ impl<'a> Saver<'a> {
             report: Saved::default(),
             lookups: BTreeMap::new(),
             saved_subtrees: HashMap::new(),
+            known_lists: None,
             used_lists: UsedLists::default(),
             is_snapshot: false,
             holds_files: true,
@@ -256,7 +285,11 @@ impl<'a> Saver<'a> {
             previous.into_iter().filter_map(|entry| Some((key(&entry)?, entry))).collect();
         self.earlier = None;
         let mut entries = Vec::new();
+        let mut snap_directory = None;
         for UserSnapshot { path, of, name, top } in snapshots {
+            if snap_directory.replace(top.parent) != Some(top.parent) {
+                self.known_lists = Some(KnownLists::default());
+            }
             let similar = previous.remove(&(of.clone(), name.as_bytes().to_vec()));
             let similar = similar.or_else(|| entries.last().cloned());
             let unreadable = self.report.unreadable.len();
@@ -269,6 +302,7 @@ impl<'a> Saver<'a> {
                 }
                 _ => {
                     self.saved_subtrees.clear(); // Some may have been cut short.
+                    self.known_lists = Some(KnownLists::default());
                     self.report.unreadable.truncate(unreadable);
                     continue;
                 }
@@ -386,11 +420,18 @@ impl<'a> Saver<'a> {
                         }
                         entries.retain(|entry| !staging::is_staging_dir(entry));
                     }
+                    let entries = self.reuse_lists(directory, self.with_keys(entries)?);
+                    self.save_page(directory, entries)?;
+                    continue;
+                }
+                Ok(None) if !directory.undecided.is_empty() => {
+                    let entries = std::mem::take(&mut directory.undecided);
                     self.save_page(directory, entries)?;
                     continue;
                 }
                 end => end.err(),
             };
+            self.append_reused(directory, Cookie(u64::MAX))?;
             self.end_list(directory)?;
             let Some(directory) = stack.pop() else { break };
             self.position.pop();
@@ -423,7 +464,7 @@ impl<'a> Saver<'a> {
             let status = error.unwrap_or(Status::Stale);
             let now = self.look_up(parent, vec![FailedEntry { name, cookie, ino, status }])?;
             if error.is_some() || now.iter().any(|now| now.attributes.ino != ino) {
-                return self.save_page(parent, now);
+                return self.save_page(parent, self.with_keys(now)?);
             }
         }
         let item = directory.finish(self.problem_count());
@@ -434,24 +475,75 @@ impl<'a> Saver<'a> {
     /// Appends an entry to the directory's current list object.
     fn add(&mut self, directory: &mut Directory<'a>, item: &Item) -> Result<(), AttemptError> {
         self.progress.add(u64::from(item.entry.files.is_none()), 0);
-        directory.files += item.entry.files.unwrap_or(1);
-        directory.bytes += item.entry.bytes.or(item.entry.size).unwrap_or(0);
-        directory.list.extend_from_slice(item.entry.to_json_line().as_bytes());
-        directory.list_totals.add_entry(&item.entry.data);
-        let name = item.entry.name().unwrap_or_default();
-        if item.key.ends_list(&name) || directory.list.len() >= LIST_BYTES_MAX {
+        self.append_reused(directory, item.cookie)?;
+        let (list, name) = (&mut directory.list, item.entry.name().unwrap_or_default());
+        list.files += item.entry.files.unwrap_or(1);
+        list.bytes += item.entry.bytes.or(item.entry.size).unwrap_or(0);
+        list.lines.extend_from_slice(item.entry.to_json_line().as_bytes());
+        list.totals.add_entry(&item.entry.data);
+        if self.known_lists.is_some() {
+            list.signature.add_saved(&name, &item.entry, &self.writer.packs);
+        }
+        let position = directory.entries + list.totals.entries as usize;
+        if item.key.ends_list(&name, position) || list.lines.len() >= LIST_BYTES_MAX {
             self.end_list(directory)?;
         }
         Ok(())
     }
 
     fn end_list(&mut self, directory: &mut Directory<'a>) -> Result<(), AttemptError> {
-        if !directory.list.is_empty() {
-            let list = self.writer.put(&directory.list)?;
-            directory.item.entry.names.push(list);
-            directory.list_totals.bytes += directory.list.len() as u64;
-            self.used_lists.insert(list, std::mem::take(&mut directory.list_totals));
-            directory.list.clear();
+        let OpenList { lines, mut totals, signature, files, bytes } =
+            std::mem::take(&mut directory.list);
+        if lines.is_empty() {
+            return Ok(());
+        }
+        let object = self.writer.put(&lines)?;
+        totals.bytes += lines.len() as u64;
+        self.used_lists.insert(object, totals);
+        let list = StoredList { object, entries: totals.entries as usize, files, bytes };
+        directory.append(list);
+        if let Some(known) = &mut self.known_lists
+            && directory.entries >= LARGE_DIRECTORY_ENTRIES
+        {
+            known.insert(list, &signature);
+        }
+        Ok(())
+    }
+
+    /// Queues the stored lists that match parts of a page. Returns the entries that must be saved.
+    fn reuse_lists(&mut self, directory: &mut Directory, page: Vec<Listed>) -> Vec<Listed> {
+        let Some(known) = &self.known_lists else { return page };
+        directory.undecided.extend(page);
+        let (mut rest, mut unknown) = (&directory.undecided[..], Vec::new());
+        while let [first, others @ ..] = rest {
+            match known.find(rest) {
+                Match::NeedsMore => break,
+                Match::None => {
+                    unknown.push(first.clone());
+                    rest = others;
+                }
+                Match::List(list) => {
+                    self.progress.add(list.files, list.bytes);
+                    directory.previous.skipped.insert(list.object);
+                    directory.reused.push_back((first.0.cookie, list));
+                    rest = &rest[list.entries..];
+                }
+            }
+        }
+        directory.undecided = rest.to_vec();
+        unknown
+    }
+
+    /// Appends the queued lists whose entries come before `end`.
+    fn append_reused(
+        &mut self,
+        directory: &mut Directory<'a>,
+        end: Cookie,
+    ) -> Result<(), AttemptError> {
+        while let Some(&(_, list)) = directory.reused.front().filter(|(first, _)| *first < end) {
+            directory.reused.pop_front();
+            self.end_list(directory)?;
+            directory.append(list);
         }
         Ok(())
     }
@@ -461,11 +553,14 @@ impl<'a> Saver<'a> {
     fn save_page(
         &mut self,
         directory: &mut Directory<'a>,
-        mut entries: Vec<DirectoryEntry>,
+        mut entries: Vec<Listed>,
     ) -> Result<(), AttemptError> {
         while !entries.is_empty() {
+            let rest = entries.split_off(entries.len().min(READDIR_ENTRIES_MAX));
             let failures = self.save_entries(directory, entries)?;
-            entries = self.look_up(directory, failures)?;
+            let retries = self.look_up(directory, failures)?;
+            entries = self.with_keys(retries)?;
+            entries.extend(rest);
         }
         directory.items.make_contiguous().sort_by_key(|item| item.cookie);
         Ok(())
@@ -529,14 +624,13 @@ impl<'a> Saver<'a> {
     fn save_entries(
         &mut self,
         directory: &mut Directory<'a>,
-        entries: Vec<DirectoryEntry>,
+        entries: Vec<Listed>,
     ) -> Result<Vec<FailedEntry>, AttemptError> {
         let mut items = Vec::new();
         let mut changed = Vec::new();
         // Unchanged files whose layout is read again. If that fails, the saved one is as good.
         let mut rechecked = BTreeMap::new();
-        let inodes: Vec<_> = entries.iter().map(|entry| (entry.cookie, entry.attributes)).collect();
-        let keys = self.keys(&inodes)?;
+        let (entries, keys): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
         for (dir_entry, &key) in entries.iter().zip(&keys) {
             let cookie = dir_entry.cookie;
             let attributes = dir_entry.attributes;
@@ -651,6 +745,11 @@ impl<'a> Saver<'a> {
         entry.seen = None;
         self.report.outdated.push(directory.child_path(&name.to_string()));
         Some(entry)
+    }
+
+    fn with_keys(&self, entries: Vec<DirectoryEntry>) -> Result<Vec<Listed>, Failure> {
+        let inodes: Vec<_> = entries.iter().map(|entry| (entry.cookie, entry.attributes)).collect();
+        Ok(entries.into_iter().zip(self.keys(&inodes)?).collect())
     }
 
     /// Returns, for each inode, the key under which to look it up in the previous save.
