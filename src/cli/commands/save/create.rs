@@ -202,7 +202,7 @@ impl Job<'_> {
             Some(original) if options.is_copy => {
                 repository.publish_as(disk, &work, &save, Some(&original.name))
             }
-            Some(_) if cluster.is_overtaken(&repository.list(b"")?) => {
+            Some(previous) if cluster.is_overtaken(previous, &repository.list(b"")?) => {
                 tracing::debug!("dropping the save, because a later one has overtaken it");
                 return Ok(Saved { is_overtaken: true, ..saved });
             }

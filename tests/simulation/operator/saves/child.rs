@@ -341,7 +341,9 @@ impl Child {
         let after = previous.name.clone().max(disk.inspect()?.id.name).parse().unwrap_or(0);
         let name = match manifest.copy {
             true => previous.name.clone(),
-            false if cluster.is_overtaken(&disk.list()) => return disk.inspect(),
+            false if cluster.is_overtaken(previous, &disk.list()) => {
+                return disk.inspect();
+            }
             false => format!("{:08}", (started / SECOND).max(after + 1)),
         };
         let mut newest = Newest::of(&name, &manifest);

@@ -192,7 +192,7 @@ impl Cluster {
 
     /// Whether another saver has written later files into the directory since the report. A save
     /// that began then must be dropped: it would get the later name, and a restore would use it.
-    pub fn is_overtaken(&self, listing: &Listing) -> bool {
+    pub fn is_overtaken(&self, previous: &SaveId, listing: &Listing) -> bool {
         let cluster = self.report.cluster.to_string();
         let is_later = |it: &Version| it.cluster == cluster && it.index > self.report.applied;
         let saves = listing.newest_first().into_iter().filter(|save| !save.is_set_aside());
@@ -200,7 +200,9 @@ impl Cluster {
             .take_while(|it| {
                 it.is_intact && it.manifest.cluster == cluster && it.manifest.series.is_some()
             })
-            .any(|save| save.manifest.version().is_some_and(is_later))
+            .any(|save| {
+                save.file_name > previous.name && save.manifest.version().is_some_and(is_later)
+            })
     }
 
     /// The changes that the status reports as saved.

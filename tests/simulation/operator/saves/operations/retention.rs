@@ -142,11 +142,10 @@ impl Operator {
         Some(())
     }
 
-    /// A saver hangs before it publishes, and a standby saves later files in the same directory.
-    /// The power fails as soon as the first has finished.
+    /// A saver hangs before it publishes, and a standby saves later files. The power fails as soon
+    /// as the first has finished.
     pub(super) fn overtake_hung_save(&mut self) -> Option<()> {
-        let is_shared = !self.has_other_disk(&self.disks()[0]);
-        if !is_shared || self.site.savers.by_machine.range(..LISTED).count() < 2 {
+        if self.site.savers.by_machine.range(..LISTED).count() < 2 {
             return None;
         }
         self.settle();
@@ -214,4 +213,16 @@ impl Operator {
         self.boot();
         self.check_restore();
     }
+}
+
+#[test]
+fn an_overtaken_save_does_not_become_the_newest_in_a_shared_directory() {
+    let is_shared = |it: &Operator| {
+        it.site.savers.by_machine.range(..LISTED).count() > 1 && !it.has_other_disk(&it.disks()[0])
+    };
+    let mut operator = (0..100).map(|seed| Operator::new(seed, false)).find(is_shared).unwrap();
+    operator.boot();
+    operator.check_restore();
+    operator.overtake_hung_save().unwrap();
+    operator.rotate_saves();
 }
