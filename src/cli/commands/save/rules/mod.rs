@@ -10,7 +10,7 @@
 //! - The versions of its own and earlier clusters that it includes, as a version vector.
 //!
 //! A *copy* is what a standby saver writes under the name of a save that it lacks. It is read from
-//! the cluster, so it is a little ahead of its original. Only the original's changes count as saved.
+//! the cluster, so it is a little ahead of its original. Only that counts as saved.
 
 pub mod retention;
 pub mod tasks;
