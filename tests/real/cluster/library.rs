@@ -3,13 +3,14 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
+use std::time::Duration;
 
 use dfs::FileSystem;
 use dfs::client::internal::{Settings, connect, errno, remove_all};
 use dfs_proto::random::Random;
 use dfs_proto::wire::namespace::Source;
 use dfs_test_support::http::{get, http_address};
-use dfs_test_support::{Cluster, Mount, Options, TempDir, random_bytes};
+use dfs_test_support::{Cluster, Mount, Options, TempDir, random_bytes, wait_until};
 
 pub fn settings(cluster: &Cluster) -> Settings {
     Settings { nodes: Some(cluster.addresses()), threads: Some(0), ..Settings::default() }
@@ -201,6 +202,8 @@ fn requests_per_file_are_few() {
     let costs = |what: &str, each: usize, work: &dyn Fn() -> bool| {
         let before = requests();
         assert!(work(), "{what}");
+        // Closing a file does not wait for its request.
+        wait_until(Duration::from_secs(30), what, || requests() - before >= each * FILES);
         let count = requests() - before;
         assert_eq!((count + FILES / 2) / FILES, each, "{what}: {count} requests");
     };
