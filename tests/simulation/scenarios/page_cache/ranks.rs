@@ -5,10 +5,13 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use dfs_proto::level::Level;
+use dfs_client::Call;
+use dfs_proto::level::{Level, Needs};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::wire::namespace::{SetAttributes, WriteAt};
+use dfs_proto::types::ROOT;
+use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, WriteAt};
+use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 use libc::{O_DIRECT, O_RDONLY, O_RDWR};
 
 use super::arrays::check_content;
@@ -224,6 +227,45 @@ fn calls_wait_for_a_holder_that_makes_progress() {
         check_content(&mut run, holder, &expected);
         Verdict::Correct
     });
+}
+
+/// A writeback that waits for a slow link must not be taken for one that waits for the quota.
+#[test]
+fn slow_writeback_under_a_quota_keeps_other_mounts_bytes() {
+    const SIZE: u64 = 6 * MIB;
+    let (mut run, [holder, other]) = start_with(1, Linux::V6_18, Level::OWN, Some(4 << 20));
+    run.run_for(14 * SECOND);
+    let top = run.create(holder, ROOT, "top", NewKind::Directory);
+    let limits = Some(QuotaLimits { bytes: Some(100 << 30), files: None });
+    let set = SetQuota { ino: top, limits, user: None };
+    run.call(holder, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
+    let mut expected = Random::new(1).bytes(SIZE as usize);
+    let ino = run.create(holder, top, "array", NewKind::File);
+    run.world.network.shared = Some(Links { ns_per_byte: 330, ..Links::default() });
+    let content = expected.clone();
+    let own = run_job(&mut run, holder, async move |kernel| {
+        let file = kernel.open(ino, O_RDWR).await?;
+        kernel.setattr(ino, SetAttributes { size: Some(SIZE), ..Default::default() }).await?;
+        let mapping = kernel.map(file).await.expect("a mapping");
+        for at in (0..SIZE).step_by(PAGE as usize) {
+            kernel.store(mapping, at, &content[at as usize..][..PAGE as usize - 1]).await?;
+        }
+        Ok(file)
+    });
+    expected.iter_mut().rev().step_by(PAGE as usize).for_each(|last| *last = 0);
+    let offsets = (0..SIZE as usize).rev().step_by(100 * PAGE as usize);
+    offsets.clone().for_each(|at| expected[at] = b'x');
+    let file = run_job(&mut run, other, async move |kernel| {
+        let file = kernel.open(ino, O_RDWR | O_DIRECT).await?;
+        for at in offsets {
+            kernel.write(file, WriteAt::Offset(at as u64), "x".into()).await?;
+        }
+        kernel.sync(file).await.map(|_| file)
+    });
+    run.world.network.shared = None;
+    run_job(&mut run, holder, async move |kernel| kernel.sync(own).await);
+    let found = run_job(&mut run, other, async move |kernel| kernel.read(file, 0..SIZE).await);
+    assert_eq!((0..expected.len()).find(|at| found.bytes[*at] != expected[*at]), None);
 }
 
 #[test]
