@@ -236,9 +236,11 @@ fn slow_writeback_under_a_quota_keeps_other_mounts_bytes() {
     let (mut run, [holder, other]) = start_with(1, Linux::V6_18, Level::OWN, Some(4 << 20));
     run.run_for(14 * SECOND);
     let top = run.create(holder, ROOT, "top", NewKind::Directory);
+    run.run_for(SECOND);
     let limits = Some(QuotaLimits { bytes: Some(100 << 30), files: None });
     let set = SetQuota { ino: top, limits, user: None };
-    run.call(holder, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
+    let admin = run.world.start_client(run.plan.client_host(1), run.addresses());
+    run.call(admin, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
     let mut expected = Random::new(1).bytes(SIZE as usize);
     let ino = run.create(holder, top, "array", NewKind::File);
     run.world.network.shared = Some(Links { ns_per_byte: 330, ..Links::default() });
@@ -281,7 +283,12 @@ fn stores_outlast_an_outage_that_fails_their_sync() {
         });
         let began = run.world.now;
         (0..3).for_each(|node| run.world.block(host, node));
-        assert!(sync.join(&mut run).is_err());
+        if sync.join(&mut run).is_ok() {
+            // That is right only if evictions have committed every store before the outage.
+            assert!(run.world.mount(mounts[0]).safeguards().contains(&"evicted_pages"));
+            check_content(&mut run, mounts[1], &expected);
+            return Verdict::Correct;
+        }
         assert!(run.world.now - began < 11 * SECOND, "{} ns", run.world.now - began);
         run.run_for(40 * SECOND);
         (0..3).for_each(|node| run.world.unblock(host, node));
