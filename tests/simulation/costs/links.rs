@@ -121,6 +121,22 @@ fn small_writes_stay_inline_in_an_idle_cluster() {
 }
 
 #[test]
+fn a_burst_is_not_congestion() {
+    let mut cluster = Cluster::new(2, 3).linked(8000);
+    let client = cluster.writeback_client();
+    let (_, uploads, _) = cluster.costs(client, |cluster| {
+        for _ in 0..2 {
+            for _ in 0..80 {
+                let (ino, _) = cluster.create_for_writeback(client);
+                cluster.write(client, ino, 0, &content(ino.0, 16_000));
+            }
+            cluster.call(client, Call::Flush);
+        }
+    });
+    assert_eq!(uploads, 0);
+}
+
+#[test]
 fn delay_is_not_congestion() {
     for is_local in [true, false] {
         let mut cluster = Cluster::new(2, 3).linked(1000);

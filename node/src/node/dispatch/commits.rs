@@ -160,7 +160,7 @@ impl Node {
             *grants = leader.grant(&self.io, namespace, reply_to, applied, replied);
             *directories = leader.changed_directories(namespace, applied, grants);
         }
-        let reports_backlog = self.metadata.has_backlog()
+        let reports_backlog = self.metadata.has_backlog(self.io.now)
             && self.io.level_of(reply_to.link) >= BACKLOG_SINCE
             && matches!(applied.command, Command::Request { op, .. } if avoidable_bytes(op) > 0);
         if reports_backlog

@@ -32,6 +32,8 @@ const DECODED_CACHE_MAX: usize = 16;
 /// The log has a backlog if this much has yet to reach the other voters, all copies counted. A link
 /// of 1 Gbit/s needs 2 ms for that, which is more than an upload adds to a commit.
 const BACKLOG_BYTES: usize = 256 << 10;
+/// As in CoDel, a queue that drains within this time is a burst, and not congestion.
+const BURST_TIME: Duration = Duration::from_millis(20);
 
 /// Identifies a command whose result a peer is waiting for. A retry over another link has the same
 /// key, and replaces the first attempt.
@@ -116,6 +118,8 @@ pub(crate) struct MetadataStore {
     proposed: VecDeque<(Bytes, LogEntry)>,
     /// The size of the entries that this leader has proposed and not yet applied.
     unapplied_bytes: usize,
+    /// When they last grew to [`BACKLOG_BYTES`].
+    queued_since: Time,
 }
 
 impl MetadataStore {
@@ -131,6 +135,7 @@ impl MetadataStore {
             replies: BTreeMap::new(),
             proposed: VecDeque::new(),
             unapplied_bytes: 0,
+            queued_since: now,
         }
     }
 
@@ -209,6 +214,9 @@ impl MetadataStore {
         }
         let data = Bytes::from(entry.encode().map_err(|status| encoding_error(group, status))?);
         group.propose(io.now, data.clone())?;
+        if !self.has_long_queue() {
+            self.queued_since = io.now;
+        }
         self.unapplied_bytes += data.len();
         // Cache only the large commands. They were decoded from a client's request, so the cached
         // value equals what the followers will decode from the log.
@@ -236,7 +244,11 @@ impl MetadataStore {
     }
 
     /// Whether so much is queued behind the last applied entry that inline data delays others.
-    pub fn has_backlog(&self) -> bool {
+    pub fn has_backlog(&self, now: Time) -> bool {
+        self.has_long_queue() && now.since(self.queued_since) >= BURST_TIME
+    }
+
+    fn has_long_queue(&self) -> bool {
         let followers = self.namespace.map().voters.len().saturating_sub(1);
         self.unapplied_bytes * followers >= BACKLOG_BYTES
     }
