@@ -122,10 +122,9 @@ impl Content {
 }
 
 impl SlotExtent {
+    /// The digest is computed only if the extent enters a slot, since many are joined first.
     fn new(start: u32, length: u32, content: Content) -> SlotExtent {
-        let mut extent = SlotExtent { start, length, digest: 0, content };
-        extent.digest = extent.computed_digest();
-        extent
+        SlotExtent { start, length, digest: 0, content }
     }
 
     fn computed_digest(&self) -> u64 {
@@ -196,7 +195,7 @@ impl Slot {
 
     /// Creates a slot with one extent at its start.
     pub fn of_extent(length: u32, content: Content) -> Slot {
-        let extents = vec![SlotExtent { start: 0, length, digest: 0, content }];
+        let extents = vec![SlotExtent::new(0, length, content)];
         let mut slot = Slot { extents, ..Slot::default() };
         slot.recompute_sums();
         slot
@@ -257,7 +256,10 @@ impl Slot {
                 None => new.push(extent),
             }
         }
-        for extent in &new {
+        for extent in &mut new {
+            if extent.digest == 0 {
+                extent.digest = extent.computed_digest();
+            }
             self.update_sums(extent, true, references);
         }
         // Count one more neighbor on each side, because it may share a page with the changed
