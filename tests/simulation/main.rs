@@ -45,8 +45,9 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 const SAMPLE_SEEDS: u64 = 4;
 const SWEEP_SEEDS: u64 = 64;
 /// Seeds of [`Plan::realistic`] that once found a bug.
-const REALISTIC_REGRESSION_SEEDS: &[u64] =
-    &[1018, 1105, 2070, 5477, 5857, 5974, 6977, 101617, 101643, 200514, 202612, 202679, 204694];
+const REALISTIC_REGRESSION_SEEDS: &[u64] = &[
+    1018, 1061, 1105, 2070, 5477, 5857, 5974, 6977, 101617, 101643, 200514, 202612, 202679, 204694,
+];
 /// Seeds of [`Plan::basic`] that once found a bug.
 const REGRESSION_SEEDS: &[u64] = &[
     58, 1000, 1057, 1137, 1139, 1311, 5055, 20164, 20331, 20795, 21673, 22474, 23739, 30853, 40889,

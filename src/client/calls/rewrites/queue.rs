@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use dfs_proto::limits::SLOT_BYTES;
+use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use super::chunk_splits::Splits;
@@ -43,10 +44,26 @@ pub(crate) struct Rewrite {
 pub(crate) struct Rewrites {
     pub(crate) waiting: VecDeque<Member>,
     pub(crate) running: BTreeMap<InodeId, Rewrite>,
-    pub(crate) shortage: Shortage,
+    shortage: Shortage,
+    last_success: Time,
 }
 
 impl Rewrites {
+    pub(crate) fn on_success(&mut self, now: Time) {
+        self.shortage.end();
+        self.last_success = now;
+    }
+
+    /// Called when full nodes have refused the file's rewrite. Returns when the shortage began.
+    pub(crate) fn on_nodes_full(&mut self, now: Time, ino: InodeId) -> Time {
+        let mut began = self.shortage.on_refused(now);
+        // Waits for the leader's grant can space the refusals so widely that each looks new.
+        for member in self.running.get_mut(&ino).into_iter().flat_map(|it| &mut it.members) {
+            began = began.min(*member.original.refused_at.get_or_insert(now));
+        }
+        began.max(self.last_success)
+    }
+
     pub(crate) fn is_reading_slots(&self, ino: InodeId, call: CallId) -> bool {
         self.running.get(&ino).is_some_and(|it| it.call == call && it.members.is_empty())
     }

@@ -169,13 +169,14 @@ impl Calls {
         mut result: Result<Reply, Status>,
     ) {
         let now = cluster.now();
-        let shortage = &mut self.data.rewrites.shortage;
+        let rewrites = &mut self.data.rewrites;
         match result {
-            Ok(_) => shortage.end(),
+            Ok(_) => rewrites.on_success(now),
             // Other clients may be using the memory that nodes keep for this, so try again.
             Err(Status::NoSpace)
                 if write.found_nodes_full
-                    && now < shortage.on_refused(now) + cluster.io.config.op_timeout =>
+                    && now
+                        < rewrites.on_nodes_full(now, write.ino) + cluster.io.config.op_timeout =>
             {
                 result = Err(Status::MissingReceipts)
             }

@@ -44,6 +44,7 @@ impl DataPath {
             kill_privileges,
             committed: 0,
             failures: 0,
+            refused_at: None,
             scope: Scope::All,
         };
         let bytes = self.merges.merged(id, &bytes, &DirtySnapshot::default()).unwrap_or(bytes);

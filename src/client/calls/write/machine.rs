@@ -125,6 +125,8 @@ pub(crate) struct Original {
     pub(crate) committed: usize,
     /// Number of rewrites that have failed.
     pub(crate) failures: u32,
+    /// When full nodes first refused one of its rewrites.
+    pub(crate) refused_at: Option<Time>,
     pub(crate) scope: Scope,
 }
 
