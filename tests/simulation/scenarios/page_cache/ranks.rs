@@ -1,7 +1,7 @@
 //! Ranks that store into one mapped array without locks. The array outgrows the shadow copies, and
 //! its writeback can take much longer than a call's timeout.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -12,13 +12,14 @@ use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
 use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, WriteAt};
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
+use dfs_test_support::seeds;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR};
 
 use super::arrays::check_content;
 use super::jobs::{Job, create_with, open, run_job};
 use super::verdict::Verdict;
 use super::{for_seeds, start, start_with};
-use crate::calls::create_file;
+use crate::calls::{create_file, name};
 use crate::kernel::{Kernel, Linux, Load, Mapping, OpenFile, PAGE};
 use crate::run::Run;
 use crate::world::SECOND;
@@ -239,13 +240,14 @@ fn slow_writeback_under_a_quota_keeps_other_mounts_bytes() {
     run.run_for(SECOND);
     let limits = Some(QuotaLimits { bytes: Some(100 << 30), files: None });
     let set = SetQuota { ino: top, limits, user: None };
-    let admin = run.world.start_client(run.plan.client_host(1), run.addresses());
+    let admin = run.start_client(run.plan.clients);
     run.call(admin, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
     let mut expected = Random::new(1).bytes(SIZE as usize);
-    let ino = run.create(holder, top, "array", NewKind::File);
+    run.create(holder, top, "array", NewKind::File);
     run.world.network.shared = Some(Links { ns_per_byte: 330, ..Links::default() });
     let content = expected.clone();
     let own = run_job(&mut run, holder, async move |kernel| {
+        let ino = kernel.walk(ROOT, &["top", "array"].map(name)).await?;
         let file = kernel.open(ino, O_RDWR).await?;
         kernel.setattr(ino, SetAttributes { size: Some(SIZE), ..Default::default() }).await?;
         let mapping = kernel.map(file).await.expect("a mapping");
@@ -258,6 +260,7 @@ fn slow_writeback_under_a_quota_keeps_other_mounts_bytes() {
     let offsets = (0..SIZE as usize).rev().step_by(100 * PAGE as usize);
     offsets.clone().for_each(|at| expected[at] = b'x');
     let file = run_job(&mut run, other, async move |kernel| {
+        let ino = kernel.walk(ROOT, &["top", "array"].map(name)).await?;
         let file = kernel.open(ino, O_RDWR | O_DIRECT).await?;
         for at in offsets {
             kernel.write(file, WriteAt::Offset(at as u64), "x".into()).await?;
@@ -272,6 +275,7 @@ fn slow_writeback_under_a_quota_keeps_other_mounts_bytes() {
 
 #[test]
 fn stores_outlast_an_outage_that_fails_their_sync() {
+    let failed_syncs = Cell::new(0);
     for_seeds(10, |seed, linux, _| {
         let cache_bytes = Some(128 << 10 << (seed % 6));
         let (mut run, mounts) = start_with(seed, linux, Level::OWN, cache_bytes);
@@ -284,11 +288,11 @@ fn stores_outlast_an_outage_that_fails_their_sync() {
         let began = run.world.now;
         (0..3).for_each(|node| run.world.block(host, node));
         if sync.join(&mut run).is_ok() {
-            // That is right only if evictions have committed every store before the outage.
-            assert!(run.world.mount(mounts[0]).safeguards().contains(&"evicted_pages"));
+            // That is right only if the kernel wrote every store back before the outage.
             check_content(&mut run, mounts[1], &expected);
             return Verdict::Correct;
         }
+        failed_syncs.update(|count| count + 1);
         assert!(run.world.now - began < 11 * SECOND, "{} ns", run.world.now - began);
         run.run_for(40 * SECOND);
         (0..3).for_each(|node| run.world.unblock(host, node));
@@ -297,6 +301,7 @@ fn stores_outlast_an_outage_that_fails_their_sync() {
         run_job(&mut run, mounts[0], async move |kernel| kernel.sync(file).await);
         Verdict::Correct
     });
+    assert!(failed_syncs.get() >= seeds(0..10).count() / 3, "too few syncs met the outage");
 }
 
 #[test]
