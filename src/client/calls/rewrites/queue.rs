@@ -61,6 +61,9 @@ impl Rewrites {
         for member in self.running.get_mut(&ino).into_iter().flat_map(|it| &mut it.members) {
             began = began.min(*member.original.refused_at.get_or_insert(now));
         }
+        for member in &mut self.waiting {
+            member.original.refused_at.get_or_insert(now);
+        }
         began.max(self.last_success)
     }
 

@@ -125,7 +125,7 @@ pub(crate) struct Original {
     pub(crate) committed: usize,
     /// Number of rewrites that have failed.
     pub(crate) failures: u32,
-    /// When full nodes first refused one of its rewrites.
+    /// When full nodes first refused its rewrite, or one ahead of it.
     pub(crate) refused_at: Option<Time>,
     pub(crate) scope: Scope,
 }
