@@ -69,7 +69,7 @@ pub(crate) enum Resume {
     WithAttributes,
 }
 
-/// The read phase of a compaction, which rewrites a slot (a 1 MiB section of a file) with fewer
+/// The read phase of a compaction, which stores a slot (a 1 MiB section of a file) with fewer
 /// extents.
 pub(crate) struct Compaction {
     pub(crate) slot: u64,

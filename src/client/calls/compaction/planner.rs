@@ -1,4 +1,4 @@
-//! Schedules compaction, which rewrites a slot (1 MiB of a file) with fewer extents. Candidates are
+//! Schedules compaction, which stores a slot (1 MiB of a file) with fewer extents. Candidates are
 //! slots that got many small writes from this client, slots that the leader suggests, and slots
 //! with too many extents to accept another write. This module only plans; `DataPath` runs a few
 //! compactions at a time in the background.

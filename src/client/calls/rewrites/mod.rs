@@ -1,7 +1,7 @@
 //! Overwrites in a full cluster. A partial overwrite normally adds a chunk and keeps the old one
 //! until a compaction. If there is no space for that, the leader refuses it with `Full`, and the
 //! client *rewrites* the slot: it reads it, applies all writes that wait for it, and commits the
-//! result on condition that the slot is unchanged. That frees as much space as it takes, unless
+//! result on condition that its data is unchanged. That frees as much space as it takes, unless
 //! a chunk stays in use elsewhere. In that case, the client [splits](chunk_splits) the overwritten
 //! chunks that other slots use, and tries again with a smaller `Scope`.
 //!

@@ -1,4 +1,4 @@
-//! Plans the commits of [rewrites](super), which must take no more space than they free.
+//! Plans the commits of [rewrites](super), which should take no more space than they free.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;

@@ -37,7 +37,7 @@ pub(crate) enum WritePurpose {
     Rewrite { condition: WriteCondition, kill_privileges: bool },
     /// Commits buffered writes.
     Writeback(CommitOptions),
-    /// Rewrites a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
+    /// Stores a slot (a 1 MiB section of the file) with fewer extents, possibly to unblock
     /// `waiting_call`.
     Compaction { slot: u64, version: u64, waiting_call: Option<CallId> },
     /// Compacts a file of this version as part of a batch, and is never retried. See

@@ -3,7 +3,7 @@
 //!
 //! Short ranges are stored inline in the commit, long ranges of zeros become holes, and the rest
 //! becomes chunks that end at slot boundaries. A slot is a 1 MiB section of a file, and a
-//! compaction rewrites a slot with fewer extents.
+//! compaction stores a slot with fewer extents.
 //!
 //! Compaction preserves sparseness. It fills a hole between two data ranges with zeros only if the
 //! hole contains no whole page. The resulting ranges share one chunk. No empty page gains data, so

@@ -6,10 +6,11 @@
 //! overwrite headroom. Once half of that is in use, the client gets `Full` and rewrites the slot
 //! together with its change, which takes no space; see `src/client/calls/rewrites/`.
 //!
-//! [`Namespace::admit`] accepts a change that fits into the free space or adds no data, such as
-//! that rewrite. Any other gets an [`Allowance`], by its [`Purpose`] and [`Growth`]; the test below
-//! has the whole table. Old logs replay through these rules, so changing a result needs a new
-//! protocol level.
+//! [`Namespace::admit`] accepts a change that fits into the free space, adds no data, or is a
+//! rewrite or split that frees as much as it adds. Any other gets an [`Allowance`], by its
+//! [`Purpose`] and [`Growth`]; the test below has the whole table. New records must also fit the
+//! metadata limit. Buffered writes have reserved their space, and go to `admit_by_kind`. Old logs
+//! replay through these rules, so changing a result needs a new protocol level.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ use crate::namespace::tables::{Content, Slot};
 /// many slots and extents.
 pub(super) const SEARCH_VISITS_MAX: usize = 16 * limits::COMMAND_VISITS_MAX;
 
-/// Rewrites may exceed the capacity by 1/32, which is half of what nodes keep for granted uploads.
+/// Rewrites may exceed the capacity by half the repair reserve plus 1/32. The latter is half of
+/// what nodes keep for granted uploads.
 const OVERCOMMIT_SHARE: u64 = 32;
 
 /// Whether the space that a change takes will return.
@@ -58,7 +60,7 @@ enum Adds {
 /// How much space a change may take. Each includes the previous ones, unless a restore is running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Allowance {
-    /// What new files may use.
+    /// What new files may use. `admit` has already accepted any change that fits there.
     Free,
     /// Half of the overwrite headroom. The rest is for clients that have no other way.
     HalfHeadroom,
