@@ -118,7 +118,8 @@ pub(crate) struct MetadataStore {
     proposed: VecDeque<(Bytes, LogEntry)>,
     /// The size of the entries that this leader has proposed and not yet applied.
     unapplied_bytes: usize,
-    /// When they last grew to [`BACKLOG_BYTES`].
+    /// How much of that has been in a queue of [`BACKLOG_BYTES`], and since when there is any.
+    queued_bytes: usize,
     queued_since: Time,
 }
 
@@ -135,6 +136,7 @@ impl MetadataStore {
             replies: BTreeMap::new(),
             proposed: VecDeque::new(),
             unapplied_bytes: 0,
+            queued_bytes: 0,
             queued_since: now,
         }
     }
@@ -214,10 +216,7 @@ impl MetadataStore {
         }
         let data = Bytes::from(entry.encode().map_err(|status| encoding_error(group, status))?);
         group.propose(io.now, data.clone())?;
-        if !self.has_long_queue() {
-            self.queued_since = io.now;
-        }
-        self.unapplied_bytes += data.len();
+        self.on_proposed(io.now, data.len());
         // Cache only the large commands. They were decoded from a client's request, so the cached
         // value equals what the followers will decode from the log.
         let is_worth_caching = matches!(
@@ -233,6 +232,7 @@ impl MetadataStore {
     /// Decodes a committed entry, or takes it from the cache. Fails like [`LogEntry::decode`].
     pub fn decode(&mut self, data: &[u8], own_level: Level) -> Result<LogEntry, Status> {
         self.unapplied_bytes = self.unapplied_bytes.saturating_sub(data.len());
+        self.queued_bytes = self.queued_bytes.saturating_sub(data.len());
         // Comparing addresses is safe, because the cache keeps its buffers alive.
         let is_cached =
             self.proposed.front().is_some_and(|(cached, _)| std::ptr::eq(&**cached, data));
@@ -245,12 +245,18 @@ impl MetadataStore {
 
     /// Whether so much is queued behind the last applied entry that inline data delays others.
     pub fn has_backlog(&self, now: Time) -> bool {
-        self.has_long_queue() && now.since(self.queued_since) >= BURST_TIME
+        self.queued_bytes > 0 && now.since(self.queued_since) >= BURST_TIME
     }
 
-    fn has_long_queue(&self) -> bool {
+    fn on_proposed(&mut self, now: Time, bytes: usize) {
+        if self.queued_bytes == 0 {
+            self.queued_since = now;
+        }
+        self.unapplied_bytes += bytes;
         let followers = self.namespace.map().voters.len().saturating_sub(1);
-        self.unapplied_bytes * followers >= BACKLOG_BYTES
+        if self.unapplied_bytes * followers >= BACKLOG_BYTES {
+            self.queued_bytes = self.unapplied_bytes;
+        }
     }
 
     /// The encoded size of a command. Fails if `propose` could not encode it.
@@ -355,6 +361,7 @@ impl MetadataStore {
     pub fn take_replies(&mut self) -> Vec<ReplyTo> {
         self.proposed.clear();
         self.unapplied_bytes = 0;
+        self.queued_bytes = 0;
         std::mem::take(&mut self.replies).into_values().collect()
     }
 
