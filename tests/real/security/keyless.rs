@@ -170,6 +170,18 @@ fn mkdir_uncovers_no_files_unless_a_key_created_the_snapshot_directory() {
 }
 
 #[test]
+fn a_restored_snapshot_directory_stays_restricted() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"ann mkdir -p team/own/covered; ann dfs snapshot ./team/own v1
+        $ADMIN quota /team --files 1; $ADMIN save $T/saves; mv team old
+        $ADMIN restore $T/saves /team; $ADMIN quota /team --files 100
+        cd team; [[ $(ls own/.snap) == v1 ]]; mount -t tmpfs none own/covered
+        refuses deadlock ann mkdir own/.snap/v2"#,
+    );
+}
+
+#[test]
 fn root_without_capabilities_promotes_only_what_it_could_fork() {
     require!(Fuse, UtilLinux);
     Site::start(Mount::with, "allow_other").run_isolated(

@@ -460,7 +460,7 @@ pub struct Manifest {
     /// List objects with an entry for each snapshot, oldest first within a directory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub snapshots: Vec<ObjectName>,
-    /// List objects with an entry for each `.snap` that has no snapshots.
+    /// List objects with an entry for each `.snap` that has no snapshots, or has attributes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub emptied: Vec<ObjectName>,
     /// In an automatic save, what its cluster has started from.

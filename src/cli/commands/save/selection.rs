@@ -67,7 +67,8 @@ impl Selection {
             let mut snapshots = check::snapshots(packs, save, directory);
             snapshots.entries.retain(|it| path_of(it).is_ok_and(|path| path.starts_with(wanted)));
             snapshots.emptied.retain(|it| it.snapshot_of().is_ok_and(|of| of.is_empty()));
-            let Some(newest) = snapshots.entries.last().or(snapshots.emptied.last()) else {
+            let whole = if rest.len() == 1 { snapshots.emptied.last() } else { None };
+            let Some(newest) = snapshots.entries.last().or(whole) else {
                 continue;
             };
             let mut entry = check::find(packs, &save.top, directory)?.unwrap_or(newest.clone());

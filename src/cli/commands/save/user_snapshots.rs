@@ -5,13 +5,14 @@ use std::ffi::OsStr;
 
 use dfs_client::{Call, Client, ReadDir};
 use dfs_proto::level::Needs;
+use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{
     NewKind, Op, Query, QueryReply, SetAttributes, SetTime, WithSnapshots,
 };
 
-use super::format::{Entry, Kind};
+use super::format::{Entry, Kind, Xattr};
 use super::snapshot::is_temporary;
 use crate::failure::Failure;
 use crate::store::{Store, TreePath, subtrees};
@@ -77,8 +78,10 @@ fn list_directory(
     };
     let mut entries = store.entries(item.snapshots)?;
     entries.retain(|entry| !is_temporary(&entry.name));
-    if entries.is_empty() {
+    let attributes = trusted_xattrs(store.client(), item.snapshots)?;
+    if entries.is_empty() || !attributes.is_empty() {
         let mut entry = Entry::default();
+        entry.attributes = attributes;
         entry.kind = Kind::Directory;
         entry.set_snapshot_of(of);
         found.emptied.push(entry);
@@ -91,6 +94,16 @@ fn list_directory(
     });
     found.snapshots.extend(snapshots);
     Ok(())
+}
+
+/// A mount marks a `.snap` with these if it must restrict its use.
+fn trusted_xattrs(client: &Client, ino: InodeId) -> Result<Vec<Xattr>, Status> {
+    let QueryReply::Attributes(found) = client.query(Query::Attributes { ino })? else {
+        return Err(Status::Malformed);
+    };
+    let xattrs = read::details_of(client, found)?.xattrs;
+    let trusted = xattrs.iter().filter(|(name, _)| name.starts_with(b"trusted."));
+    Ok(trusted.map(|(name, value)| Xattr::new(name, value)).collect())
 }
 
 /// The exact path of the directory. The leader's may be abbreviated, or have lost odd characters.
@@ -175,7 +188,13 @@ pub fn attach_none(
     let directory = names.iter().try_fold(top, |ino, name| read::look_up(client, ino, name));
     let attached = directory.and_then(|directory| {
         write::snapshot_into(client, empty, directory, name.clone())?;
-        client.remove_tree_at(read::look_up(client, directory, &Name::snapshots())?, name.clone())
+        let snapshots = read::look_up(client, directory, &Name::snapshots())?;
+        client.remove_tree_at(snapshots, name.clone())?;
+        for xattr in &emptied.attributes {
+            let (key, value) = xattr.bytes().map_err(|_| Status::Malformed)?;
+            client.call(write::set_xattr(snapshots, XattrName::new(key)?, value.into()))?;
+        }
+        Ok(())
     });
     client.call(Call::Op(Op::Rmdir { parent: staging, name }))?;
     match attached {
