@@ -37,6 +37,9 @@ const PEERS_MAX: usize = 4 * limits::NODES_MAX;
 const FETCH_BYTES_MAX: u64 = limits::SEND_QUEUE_BYTES_MAX as u64;
 /// When a request times out, its link is closed if nothing was received on it for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Responses that arrive at least this often are a queue that is draining. It is shorter than
+/// `ATTEMPT_TIMEOUT`, so that a dead leader's last responses do not delay the failover.
+const RESPONSE_GAP_MAX: Duration = Duration::from_millis(750);
 
 /// The destination of a message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -137,6 +140,8 @@ struct Connection {
     fetch_bytes: u64,
     /// Outstanding requests to this peer, sent or queued.
     waiting: BTreeSet<Ticket>,
+    /// The newest request that was answered, even if too late, and when.
+    newest_answered: Option<(Ticket, Time)>,
 }
 
 /// An outstanding request.
@@ -207,7 +212,8 @@ impl Peers {
     }
 
     /// Sends a request to `to`. Exactly one output follows within `timeout`, unless the request is
-    /// canceled or postponed.
+    /// canceled or postponed. A client's control request is postponed while the responses to
+    /// earlier ones keep arriving.
     pub fn request(
         &mut self,
         now: Time,
@@ -460,6 +466,7 @@ impl Peers {
             notices_queued: 0,
             fetches: BTreeMap::new(),
             fetch_bytes: 0,
+            newest_answered: None,
             waiting: BTreeSet::new(),
         };
         self.connections.insert(id, connection);
@@ -583,6 +590,7 @@ impl Peers {
             Body::Response(result) => {
                 let ticket = Ticket(frame.request);
                 let is_awaited = connection.waiting.contains(&ticket);
+                connection.newest_answered = connection.newest_answered.max(Some((ticket, now)));
                 if let Some(bytes) = connection.fetches.remove(&ticket) {
                     connection.fetch_bytes -= bytes;
                     self.send_queued(id);
@@ -609,7 +617,23 @@ impl Peers {
         }
     }
 
+    /// Whether a client's control link is still delivering the responses to earlier requests. A
+    /// retry would queue behind those too, and if all time out, the link never recovers.
+    fn is_behind_responses(&self, now: Time, ticket: Ticket) -> bool {
+        let Some(pending) = self.pending.get(&ticket) else { return false };
+        let connection = &self.connections[&pending.connection];
+        let is_arriving = |(newest, at)| newest < ticket && now.since(at) < RESPONSE_GAP_MAX;
+        self.kind != ProcessKind::Node
+            && connection.lane == Lane::Control
+            && connection.newest_answered.is_some_and(is_arriving)
+    }
+
     fn on_timeout(&mut self, now: Time, ticket: Ticket) {
+        if self.is_behind_responses(now, ticket)
+            && self.postpone(ticket, RESPONSE_GAP_MAX).is_some()
+        {
+            return;
+        }
         let Some(pending) = self.remove_pending(ticket) else { return };
         self.outputs.push_back(PeersOutput::Failed { ticket, failure: Status::TimedOut.into() });
         // TCP can take minutes to detect a dead host or to resume after a partition, so close a

@@ -1,5 +1,7 @@
 //! Bytes and delays on machines that each have a node, clients, and a link of limited speed.
 
+use dfs_proto::posix::xattr::XattrName;
+
 use super::*;
 use crate::calls;
 use crate::world::links::Links;
@@ -118,6 +120,25 @@ fn small_writes_stay_inline_in_an_idle_cluster() {
         }
     });
     assert_eq!(uploads, 0);
+}
+
+#[test]
+fn requests_are_not_repeated_while_their_responses_queue() {
+    const QUERIES: usize = 60;
+    let mut cluster = Cluster::new(2, 1).linked(10);
+    let client = cluster.client();
+    let (ino, _) = cluster.create(client);
+    cluster.call(client, calls::set_xattr(ino, b"user.large", content(1, 60_000)));
+    cluster.run.run_for(SECOND);
+    let name = XattrName::new("user.large").expect("a valid name");
+    let sent = cluster.percent_sent(QUERIES * 60_000, |cluster| {
+        let query = || Call::Query(Query::Xattr { ino, name: name.clone() });
+        let began = cluster.run.world.now;
+        let queries = Vec::from_iter((0..QUERIES).map(|_| cluster.run.send(client, query())));
+        queries.into_iter().for_each(|call| _ = cluster.run.wait(call).expect("a value"));
+        assert!(cluster.run.world.now - began > 2 * SECOND, "the responses did not queue");
+    });
+    assert!(sent.iter().all(|percent| *percent <= 105), "{sent:?}");
 }
 
 #[test]
