@@ -420,6 +420,12 @@ impl Requests {
     pub(crate) fn on_timer(&mut self, io: &mut Io, id: RequestId) -> Option<Completed> {
         let pending = self.pending.get(&id)?;
         if io.now < pending.deadline {
+            // A renewal's reply can queue behind others for longer than a lease, and the leader
+            // must hear from the session meanwhile.
+            if pending.purpose == RequestPurpose::RenewSession && pending.sent.is_some() {
+                let renewal = self.session.renewal(self.committing_recalls.clone());
+                self.send_request(io, renewal, Target::Leader, RequestPurpose::Ignored);
+            }
             self.send(io, id);
             return None;
         }
@@ -605,7 +611,11 @@ impl Requests {
 
     fn send(&mut self, io: &mut Io, id: RequestId) {
         let Some(pending) = self.pending.get_mut(&id) else { return };
-        io.arm(pending.deadline, Timer::Request(id));
+        let overdue = match pending.purpose {
+            RequestPurpose::RenewSession => io.now + io.config.timing.attempt * 5 / 4,
+            _ => Time::NEVER,
+        };
+        io.arm(pending.deadline.min(overdue), Timer::Request(id));
         if pending.sent.is_some() {
             return; // An attempt is still in flight.
         }

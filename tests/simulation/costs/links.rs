@@ -124,7 +124,7 @@ fn small_writes_stay_inline_in_an_idle_cluster() {
 
 #[test]
 fn requests_are_not_repeated_while_their_responses_queue() {
-    const QUERIES: usize = 60;
+    const QUERIES: usize = 150;
     let mut cluster = Cluster::new(2, 1).linked(10);
     let client = cluster.client();
     let (ino, _) = cluster.create(client);
@@ -135,8 +135,13 @@ fn requests_are_not_repeated_while_their_responses_queue() {
         let query = || Call::Query(Query::Xattr { ino, name: name.clone() });
         let began = cluster.run.world.now;
         let queries = Vec::from_iter((0..QUERIES).map(|_| cluster.run.send(client, query())));
+        for _ in 0..2 {
+            let renewals = cluster.sent(client, "Renew").frames;
+            cluster.run.run_for(3 * SECOND);
+            assert!(cluster.sent(client, "Renew").frames > renewals, "the lease is running out");
+        }
         queries.into_iter().for_each(|call| _ = cluster.run.wait(call).expect("a value"));
-        assert!(cluster.run.world.now - began > 2 * SECOND, "the responses did not queue");
+        assert!(cluster.run.world.now - began > 7 * SECOND, "the responses did not queue");
     });
     assert!(sent.iter().all(|percent| *percent <= 105), "{sent:?}");
 }
