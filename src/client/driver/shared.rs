@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ use super::options::{LockTime, THREADS_MAX};
 
 /// Maximum number of queued inputs handled per event loop iteration.
 const INPUTS_PER_ITERATION_MAX: usize = 1024;
+/// How long inputs may keep the network thread from its links and timers, which renew the session.
+const INPUT_TIME_MAX: Duration = Duration::from_millis(20);
 /// Maximum number of tasks that a worker runs before it serves its links again.
 const TASKS_PER_ITERATION_MAX: usize = 2;
 /// Index of the network thread's event loop. Those of the workers follow.
@@ -33,6 +35,9 @@ pub(super) struct Shared<M: Machine> {
     tasks: Mutex<VecDeque<Task<M>>>,
     /// Rotates the search for an idle worker.
     next_worker: AtomicUsize,
+    /// The [`Time`] from which inputs leave the lock to the waiting network thread. The mutex is
+    /// not fair: on busy CPUs, a thread with many inputs takes it again before a waiter has woken.
+    yield_at: AtomicU64,
     is_stopping: AtomicBool,
     lock_time: Option<LockTime>,
 }
@@ -78,6 +83,7 @@ impl<M: Machine + 'static> Shared<M> {
             loops,
             tasks: Mutex::default(),
             next_worker: AtomicUsize::new(0),
+            yield_at: AtomicU64::new(Time::NEVER.0),
             is_stopping: AtomicBool::new(false),
             lock_time,
         }
@@ -89,11 +95,13 @@ impl<M: Machine + 'static> Shared<M> {
         // This also fails if the mutex is poisoned, in which case the network thread drops the
         // machine.
         let Ok(guard) = self.state.try_lock() else { return Err(input) };
-        if guard.is_none() || !self.receiver.is_empty() {
+        let now = clock::now();
+        let must_yield = now.0 >= self.yield_at.load(Ordering::Relaxed);
+        if guard.is_none() || must_yield || !self.receiver.is_empty() {
             return Err(input);
         }
         self.run_locked(guard, |state| {
-            state.machine.on_input(clock::now(), input);
+            state.machine.on_input(now, input);
             self.take_outputs(state);
         });
         Ok(())
@@ -105,6 +113,7 @@ impl<M: Machine + 'static> Shared<M> {
         let mut events = Vec::new();
         while let Some(Some(at)) = self.run(|state| self.iterate(state, &mut events))? {
             own.poll((at != Time::NEVER).then(|| at.since(clock::now())), &mut events)?;
+            self.yield_at.store((clock::now() + INPUT_TIME_MAX).0, Ordering::Relaxed);
         }
         self.stop_threads();
         own.finish()
@@ -112,6 +121,7 @@ impl<M: Machine + 'static> Shared<M> {
 
     /// Handles events, queued inputs and timers. Returns when to do so again, or `None` to exit.
     fn iterate(&self, state: &mut State<M>, events: &mut Vec<LinkEvent>) -> Option<Time> {
+        self.yield_at.store(Time::NEVER.0, Ordering::Relaxed);
         self.on_events(state, events);
         let has_handles = self.feed(state);
         let now = clock::now();
@@ -250,15 +260,21 @@ impl<M: Machine + 'static> Shared<M> {
     /// Passes a bounded number of queued inputs to the state machine, draining its outputs after
     /// each one. Returns false if all handles were dropped.
     fn feed(&self, state: &mut State<M>) -> bool {
+        let mut began = None;
         for _ in 0..INPUTS_PER_ITERATION_MAX {
-            match self.receiver.try_recv() {
-                // Read the clock after dequeuing. If the process was paused in between, an earlier
-                // reading would make expired leases look valid.
-                Ok(input) => state.machine.on_input(clock::now(), input),
+            let input = match self.receiver.try_recv() {
+                Ok(input) => input,
                 Err(TryRecvError::Empty) => return true,
                 Err(TryRecvError::Disconnected) => return false,
-            }
+            };
+            // Read the clock after dequeuing. If the process was paused in between, an earlier
+            // reading would make expired leases look valid.
+            let now = clock::now();
+            state.machine.on_input(now, input);
             self.take_outputs(state);
+            if now.since(*began.get_or_insert(now)) >= INPUT_TIME_MAX {
+                break;
+            }
         }
         true
     }
@@ -307,6 +323,7 @@ mod tests {
     #[derive(Default)]
     struct Strict {
         has_results: bool,
+        input_time: Duration,
     }
 
     impl Machine for Strict {
@@ -314,6 +331,7 @@ mod tests {
         fn on_input(&mut self, _now: Time, _input: ()) {
             assert!(!self.has_results, "the previous results were not drained");
             self.has_results = true;
+            std::thread::sleep(self.input_time);
         }
         fn on_link(&mut self, now: Time, _event: LinkEvent) {
             self.on_input(now, ());
@@ -329,6 +347,19 @@ mod tests {
         fn is_done(&self) -> bool {
             false
         }
+    }
+
+    #[test]
+    fn slow_inputs_do_not_keep_the_network_thread_from_its_links() {
+        let (sender, receiver) = bounded(10);
+        let machine = Strict { input_time: INPUT_TIME_MAX, ..Strict::default() };
+        let shared = Shared::new(machine, receiver, Vec::new(), None);
+        assert_eq!(shared.try_input(()), Ok(()));
+        shared.yield_at.store(clock::now().0, Ordering::Relaxed);
+        assert_eq!(shared.try_input(()), Err(()));
+        (0..10).for_each(|_| sender.send(()).unwrap());
+        shared.run(|state| shared.feed(state)).unwrap();
+        assert_eq!(sender.len(), 8);
     }
 
     /// Without the draining, a mount would miss a recall that arrives together with the affected
