@@ -377,6 +377,9 @@ impl Leader {
         if let Op::AcquireWrite { ino } = op {
             locks.recall(io, &metadata.namespace, *ino, |holder| holder.session != session);
         }
+        if let Op::WriteIf(Needs(write)) = op {
+            self.grants.on_commit(write);
+        }
         self.admission.admit(io, metadata, reply_to, command);
     }
 
@@ -787,9 +790,10 @@ impl Leader {
         result: Result<OpReply, Status>,
     ) -> Result<OpReply, Status> {
         if let Command::Request { op: Op::WriteIf(Needs(write)), .. } = command {
+            let recalls = &self.admission.caching.queue.recalls;
             if result != Err(Status::MissingReceipts) {
                 self.grants.release(write);
-            } else if !self.grants.acquire(io.now, namespace, write) {
+            } else if !self.grants.acquire(io.now, namespace, write, &recalls.sessions()) {
                 return Err(Status::TooEarly);
             }
         }

@@ -133,83 +133,89 @@ fn start(seed: u64, count: usize) -> (Run, [Pid; 2]) {
 
 #[test]
 fn only_growth_is_refused() {
-    with_seeds(11, |seed| {
-        let nodes = 1 + seed as usize % 5;
-        let (mut run, mounts) = start(seed, nodes);
-        let mut random = Random::new(seed);
-        let data = random.bytes(SIZE as usize);
-        // Writing by columns makes each chunk span all slots.
-        let by_columns = seed % 2 == 1;
-        create_with(&mut run, mounts[0], "data", if by_columns { &data[..1] } else { &data });
-        create_with(&mut run, mounts[0], "template", &random.bytes(SIZE as usize));
-        for n in 0..SAMPLES {
-            create_with(&mut run, mounts[0], &format!("sample{n}"), &random.bytes(20_000));
-        }
-        for file in ["preallocated", "copy", "log"] {
-            create_file(&mut run, mounts[0], file);
-        }
-        run_job(&mut run, mounts[0], async |kernel| {
-            let file = open(&kernel, "preallocated", O_RDWR).await?;
-            kernel.allocate(file, ByteRange { offset: 0, length: SIZE }).await
-        });
-        if by_columns {
-            let data = data.clone();
-            run_job(&mut run, mounts[0], async move |kernel| write_columns(&kernel, &data).await);
-        }
-        let mut greedy = random.fork();
-        let mut greedy = run_job(&mut run, mounts[1], async move |kernel| {
-            let template = open(&kernel, "template", O_RDONLY).await?;
-            kernel.copy(template, open(&kernel, "copy", O_RDWR).await?, SIZE).await?;
-            take_all_space(&kernel, &mut greedy).await.map(|()| greedy)
-        });
-        assert!(run.namespace().space().available < MIB / 4);
-        if nodes >= 3 {
-            let victim = run.world.pid_on(random.below(nodes as u64) as usize).expect("a node");
-            run.world.kill(victim, Death::Killed);
-            run.run_for(6 * SECOND);
-        }
+    with_seeds(11, work_in_a_full_cluster);
+}
 
-        let is_over = Rc::new(Cell::new(false));
-        let stop = is_over.clone();
-        let greedy = Job::start(&mut run, mounts[1], async move |kernel| {
-            while !stop.get() {
-                take_all_space(&kernel, &mut greedy).await?;
-                kernel.sleep(Duration::from_millis(500)).await;
-            }
-            Ok(())
-        });
-        let files = [("data", data), ("preallocated", vec![0; SIZE as usize])];
-        let files = files.map(|(file, bytes)| (file, Rc::new(RefCell::new(bytes))));
-        let mut jobs = Vec::new();
-        for (file, expected) in &files {
-            let stripe = [3000, PAGE, 70_000, 528_384, MIB][random.below(5) as usize];
-            for (rank, mount) in (0..).zip(mounts) {
-                let is_mapped = random.below(2) == 0;
-                let writer = Writer { file, expected: expected.clone(), stripe, rank, is_mapped };
-                let random = random.fork();
-                jobs.push(Job::start(&mut run, mount, async |kernel| {
-                    writer.run(kernel, random).await
-                }));
-            }
-        }
-        for n in 0..SAMPLES {
-            let began = run.world.now;
-            run_job(&mut run, mounts[1], async move |kernel| {
-                let text = format!("sample{n}");
-                let file = open(&kernel, &text, O_RDONLY).await?;
-                locked(&kernel, file, kernel.read(file, 0..MIB)).await?;
-                kernel.close(file).await?;
-                kernel.unlink(ROOT, &name(&text)).await
-            });
-            let waited = run.world.now - began;
-            assert!(waited < 5 * SECOND, "a bystander waited for {waited} ns");
-            run.run_for(SECOND / 20 * u64::from(jobs.iter().any(Job::is_running)));
-        }
-        jobs.into_iter().for_each(|job| job.join(&mut run));
-        is_over.set(true);
-        greedy.join(&mut run);
-        check_contents(&mut run, mounts[0], files);
+/// One mount has the turn at the nodes' spare memory, and its commit recalls the other's pages.
+#[test]
+fn recalled_writeback_does_not_wait_for_the_commit_that_recalled_it() {
+    work_in_a_full_cluster(6_000_179);
+}
+
+fn work_in_a_full_cluster(seed: u64) {
+    let nodes = 1 + seed as usize % 5;
+    let (mut run, mounts) = start(seed, nodes);
+    let mut random = Random::new(seed);
+    let data = random.bytes(SIZE as usize);
+    // Writing by columns makes each chunk span all slots.
+    let by_columns = seed % 2 == 1;
+    create_with(&mut run, mounts[0], "data", if by_columns { &data[..1] } else { &data });
+    create_with(&mut run, mounts[0], "template", &random.bytes(SIZE as usize));
+    for n in 0..SAMPLES {
+        create_with(&mut run, mounts[0], &format!("sample{n}"), &random.bytes(20_000));
+    }
+    for file in ["preallocated", "copy", "log"] {
+        create_file(&mut run, mounts[0], file);
+    }
+    run_job(&mut run, mounts[0], async |kernel| {
+        let file = open(&kernel, "preallocated", O_RDWR).await?;
+        kernel.allocate(file, ByteRange { offset: 0, length: SIZE }).await
     });
+    if by_columns {
+        let data = data.clone();
+        run_job(&mut run, mounts[0], async move |kernel| write_columns(&kernel, &data).await);
+    }
+    let mut greedy = random.fork();
+    let mut greedy = run_job(&mut run, mounts[1], async move |kernel| {
+        let template = open(&kernel, "template", O_RDONLY).await?;
+        kernel.copy(template, open(&kernel, "copy", O_RDWR).await?, SIZE).await?;
+        take_all_space(&kernel, &mut greedy).await.map(|()| greedy)
+    });
+    assert!(run.namespace().space().available < MIB / 4);
+    if nodes >= 3 {
+        let victim = run.world.pid_on(random.below(nodes as u64) as usize).expect("a node");
+        run.world.kill(victim, Death::Killed);
+        run.run_for(6 * SECOND);
+    }
+
+    let is_over = Rc::new(Cell::new(false));
+    let stop = is_over.clone();
+    let greedy = Job::start(&mut run, mounts[1], async move |kernel| {
+        while !stop.get() {
+            take_all_space(&kernel, &mut greedy).await?;
+            kernel.sleep(Duration::from_millis(500)).await;
+        }
+        Ok(())
+    });
+    let files = [("data", data), ("preallocated", vec![0; SIZE as usize])];
+    let files = files.map(|(file, bytes)| (file, Rc::new(RefCell::new(bytes))));
+    let mut jobs = Vec::new();
+    for (file, expected) in &files {
+        let stripe = [3000, PAGE, 70_000, 528_384, MIB][random.below(5) as usize];
+        for (rank, mount) in (0..).zip(mounts) {
+            let is_mapped = random.below(2) == 0;
+            let writer = Writer { file, expected: expected.clone(), stripe, rank, is_mapped };
+            let random = random.fork();
+            jobs.push(Job::start(&mut run, mount, async |kernel| writer.run(kernel, random).await));
+        }
+    }
+    for n in 0..SAMPLES {
+        let began = run.world.now;
+        run_job(&mut run, mounts[1], async move |kernel| {
+            let text = format!("sample{n}");
+            let file = open(&kernel, &text, O_RDONLY).await?;
+            locked(&kernel, file, kernel.read(file, 0..MIB)).await?;
+            kernel.close(file).await?;
+            kernel.unlink(ROOT, &name(&text)).await
+        });
+        let waited = run.world.now - began;
+        assert!(waited < 5 * SECOND, "a bystander waited for {waited} ns");
+        run.run_for(SECOND / 20 * u64::from(jobs.iter().any(Job::is_running)));
+    }
+    jobs.into_iter().for_each(|job| job.join(&mut run));
+    is_over.set(true);
+    greedy.join(&mut run);
+    check_contents(&mut run, mounts[0], files);
 }
 
 /// The pages take several rewrites on a slow link, so the recall lasts much longer than a lease.
