@@ -28,6 +28,9 @@ use crate::writeback::dirty::{DirtySnapshot, copy_over};
 
 /// How often a merge waits or reads again in order to be buffered.
 const ATTEMPTS_MAX: u32 = 32;
+/// How often it asks for the delegation of a file that nobody changes. The obstacle is then no
+/// other writer's turn, but something that lasts, such as a quota or a lock.
+const IDLE_REQUESTS_MAX: u32 = 8;
 
 /// The committed data of a merge's range, and its layout.
 struct Base {
@@ -41,6 +44,10 @@ struct Merge {
     base: Option<Base>,
     attempts: u32,
     is_paused: bool,
+    /// The file's version at the last request for its delegation, if it was known.
+    requested_at: Option<u64>,
+    /// How many requests in a row found that version again.
+    idle_requests: u32,
 }
 
 /// What a merge has to do next.
@@ -97,6 +104,7 @@ impl Merges {
         let is_delegated = cluster.has_write_delegation(ino);
         let must_buffer = cluster.level() < WRITE_IF_SINCE;
         let may_buffer = merge.attempts < ATTEMPTS_MAX
+            && (is_delegated || merge.idle_requests < IDLE_REQUESTS_MAX)
             && cluster.io.config.writeback
             && (has_space || must_buffer);
         if must_buffer && !may_buffer {
@@ -107,6 +115,10 @@ impl Merges {
                 return MergeStep::Fail(Status::NotSupported);
             }
             if !cluster.write_state(ino).is_requested {
+                let version = cluster.attributes(ino).map(|file| file.data_version);
+                let is_idle = version.is_some() && version == merge.requested_at;
+                merge.idle_requests = if is_idle { merge.idle_requests + 1 } else { 0 };
+                merge.requested_at = version;
                 // Unlike the request, a query recalls the delegation from its current holder.
                 cluster.query(Query::Attributes { ino }, RequestPurpose::Ignored);
                 cluster.policy.backoff.forget(ino);
