@@ -140,11 +140,16 @@ fn check_coverage(coverage: &Coverage) {
     }
 }
 
+/// All of these seeds with `DFS_SWEEP=1`, as in CI, and otherwise the last few.
+fn sample(seeds: &[u64]) -> impl Iterator<Item = u64> {
+    seeds.iter().copied().rev().take(seed_count(seeds.len() as u64) as usize)
+}
+
 #[test]
 fn fixed_seeds() {
     if env_number("DFS_SEED").is_none() {
         let count = if is_sweep() { SWEEP_SEEDS } else { SAMPLE_SEEDS };
-        let seeds = REALISTIC_REGRESSION_SEEDS.iter().copied().chain(0..count);
+        let seeds = sample(REALISTIC_REGRESSION_SEEDS).chain(0..count);
         let coverage = check_seeds("one_seed", Plan::realistic, seeds, None);
         if is_sweep() {
             check_coverage(&coverage);
@@ -161,7 +166,8 @@ fn one_seed() {
 
 #[test]
 fn basic_plans_regressions() {
-    let seeds = env_number("DFS_SEED").map_or(REGRESSION_SEEDS.to_vec(), |seed| vec![seed]);
+    let seeds =
+        env_number("DFS_SEED").map_or(sample(REGRESSION_SEEDS).collect(), |seed| vec![seed]);
     check_seeds("basic_plans", Plan::basic, seeds.into_iter(), None);
 }
 
@@ -240,8 +246,8 @@ fn byzantine_client_only_causes_delays() {
     // what a client claims about a chunk's length and replica holders.
     let with_data_nodes = (1..4).map(|seed| Plan::with_data_nodes(5 * seed));
     // Regression seed 41: a directory's link count was too low while its delegation was being
-    // returned.
-    for plan in seeds(1..8).chain([41]).map(Plan::basic).chain(with_data_nodes) {
+    // returned. 1506964738: in an older cluster, a merge kept asking for a refused delegation.
+    for plan in seeds(1..8).chain([41, 1506964738]).map(Plan::basic).chain(with_data_nodes) {
         let seed = plan.seed;
         let report =
             run_byzantine_plan(plan, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
