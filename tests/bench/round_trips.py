@@ -140,7 +140,9 @@ class RoundTrips(Bench):
         server.servers.append(server.start("rpc.mountd", "--foreground", "--no-nfs-version=3"))
         run(f"{enter} rpc.nfsd --no-nfs-version=3 --grace-time=10")
         try:
-            self.files("NFS", "mount", "-t", "nfs", "-o", "vers=4.2", f"{server.address}:/")
+            # Clients with the same host name would keep taking over each other's state.
+            mount = f'hostname "client$$" && mount -t nfs -o vers=4.2 {server.address}:/ "$0"'
+            self.files("NFS", "unshare", "--uts", "sh", "-c", mount)
         finally:
             run(f"{enter} rpc.nfsd 0")
 
