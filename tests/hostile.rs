@@ -16,10 +16,11 @@ use dfs_proto::link::{
 };
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Address, ByteRange, ChunkHash, ClusterId, NodeId};
+use dfs_proto::types::{Address, ByteRange, ChunkHash, ClusterId, Epoch, NodeId, Term};
 use dfs_proto::wire::codec;
 use dfs_proto::wire::frame::{self, Endpoints, FrameKind, HEADER_BYTES, Header, Rules};
 use dfs_proto::wire::message::{Body, Notice, Request, Response};
+use dfs_proto::wire::namespace::QueryReply;
 use dfs_runtime::net::Net;
 use dfs_test_support::allocator;
 
@@ -421,6 +422,23 @@ fn stalled_reader_gets_backpressure_then_is_dropped() {
         server.down_reason(link) == Some(Status::TimedOut)
             && server.down_reason(unfinished) == Some(Status::TimedOut)
     });
+}
+
+#[test]
+fn large_replies_do_not_keep_a_slow_client_from_being_heard() {
+    let mut server = Server::new();
+    let hello = Hello { lane: Lane::Control, ..client_hello() };
+    let names = Endpoints { sender: hello.sender, ..NAMES };
+    let (mut stream, link) = server.admit_as(hello);
+    let answer = QueryReply::Xattr(vec![7; 60_000].into());
+    let reply = Response::QueryReply { answer, grants: Vec::new(), term: Term(1), epoch: Epoch(1) };
+    for request in 1..400 {
+        let body = Body::Response(Ok(reply.clone()));
+        let frame = Frame { request, body, payload: Bytes::new() };
+        server.net.act(LinkAction::Send { link, frame });
+    }
+    stream.write_all(&message_bytes(names, Body::Request(Request::Status))).unwrap();
+    server.until("the request", |server| server.has_received(link));
 }
 
 #[test]

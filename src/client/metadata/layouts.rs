@@ -101,6 +101,11 @@ impl CachedFile {
         if self.layouts.last().is_some_and(|last| last.version != layout.version) {
             self.clear();
         }
+        let is_longer =
+            |last: &Arc<Layout>| last.covers(layout.covered) && !layout.covers(last.covered);
+        if self.layouts.last().is_some_and(is_longer) {
+            return;
+        }
         let is_replaced = |last: &mut Arc<Layout>| {
             !last.truncated
                 && (last.extents.len() < KEPT_EXTENTS_MIN || layout.covers(last.covered))

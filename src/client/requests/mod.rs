@@ -370,6 +370,16 @@ impl Requests {
         bodies.any(|body| matches!(body, Body::Op(Op::Create { acquire_write: true, .. })))
     }
 
+    /// Whether a pending query asks for the file's layout at this offset.
+    pub(crate) fn is_locating(&self, file: InodeId, offset: u64) -> bool {
+        self.pending.values().any(|pending| match pending.body {
+            Body::Plain(Request::Query(Query::Extents { ino, range, .. })) => {
+                ino == file && (range.offset..range.end()).contains(&offset)
+            }
+            _ => false,
+        })
+    }
+
     /// Sends the requests that were waiting for journal entries that are now applied.
     pub(crate) fn on_journal_applied(&mut self, io: &mut Io) {
         while let Some((step, id)) = self.behind_journal.pop_first() {

@@ -140,8 +140,8 @@ struct Connection {
     fetch_bytes: u64,
     /// Outstanding requests to this peer, sent or queued.
     waiting: BTreeSet<Ticket>,
-    /// The newest request that was answered, even if too late, and when.
-    newest_answered: Option<(Ticket, Time)>,
+    /// The request that was answered last, even if too late, and when.
+    last_answered: Option<(Ticket, Time)>,
 }
 
 /// An outstanding request.
@@ -466,7 +466,7 @@ impl Peers {
             notices_queued: 0,
             fetches: BTreeMap::new(),
             fetch_bytes: 0,
-            newest_answered: None,
+            last_answered: None,
             waiting: BTreeSet::new(),
         };
         self.connections.insert(id, connection);
@@ -590,7 +590,7 @@ impl Peers {
             Body::Response(result) => {
                 let ticket = Ticket(frame.request);
                 let is_awaited = connection.waiting.contains(&ticket);
-                connection.newest_answered = connection.newest_answered.max(Some((ticket, now)));
+                connection.last_answered = Some((ticket, now));
                 if let Some(bytes) = connection.fetches.remove(&ticket) {
                     connection.fetch_bytes -= bytes;
                     self.send_queued(id);
@@ -622,10 +622,10 @@ impl Peers {
     fn is_behind_responses(&self, now: Time, ticket: Ticket) -> bool {
         let Some(pending) = self.pending.get(&ticket) else { return false };
         let connection = &self.connections[&pending.connection];
-        let is_arriving = |(newest, at)| newest < ticket && now.since(at) < RESPONSE_GAP_MAX;
+        let is_arriving = |(last, at)| last < ticket && now.since(at) < RESPONSE_GAP_MAX;
         self.kind != ProcessKind::Node
             && connection.lane == Lane::Control
-            && connection.newest_answered.is_some_and(is_arriving)
+            && connection.last_answered.is_some_and(is_arriving)
     }
 
     fn on_timeout(&mut self, now: Time, ticket: Ticket) {

@@ -11,7 +11,7 @@
 //!
 //! - A node reads at most 64 KiB per iteration from a client's control connection, and stops while
 //!   1 MiB of replies is queued for that client. This backpressure also slows a client with very
-//!   many parallel calls.
+//!   many parallel calls. From half of that on, large replies to queries become `Busy`.
 //! - A peer that stops reading is disconnected after a timeout, which drops to one second when all
 //!   clients' send queues together exceed 256 MiB.
 //! - At the connection limit, the longest-idle connections are closed.
@@ -316,7 +316,7 @@ impl Net {
         self.unauthenticated.len()
     }
 
-    /// Executes an action from the state machine. Nothing is written until the next [`Net::poll`]
+    /// Executes an action from the state machine. Writing may wait until the next [`Net::poll`]
     /// or [`Net::flush`].
     pub fn act(&mut self, action: LinkAction) {
         match action {
@@ -490,9 +490,12 @@ impl Net {
 
     // ---- actions from the state machine
 
-    fn send(&mut self, link: LinkId, frame: Frame) {
+    fn send(&mut self, link: LinkId, mut frame: Frame) {
         // The link may already be down, in which case a `Down` event has been or will be delivered.
         let Some(&token) = self.links.get(&link) else { return };
+        if self.must_shed(token, &frame.body) {
+            frame.body = Body::Response(Err(Status::Busy.into()));
+        }
         let Some(connection) = self.connections.get_mut(&token) else { return };
         let request = frame.request;
         let waiting = Waiter::of(&frame.body);

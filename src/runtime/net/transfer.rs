@@ -5,14 +5,33 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Lane, LinkEvent};
 use dfs_proto::status::Status;
-use dfs_proto::wire::message::{Body, Request};
+use dfs_proto::wire::codec;
+use dfs_proto::wire::message::{Body, Request, Response};
 use mio::Token;
 
 use super::Net;
 use crate::net::connection::{Phase, ReadContext, stall_timeout};
 use crate::net::rate_limit::TokenBucket;
 
+/// Replies up to this size are never shed, because repeating them would save little.
+const SMALL_REPLY_BYTES: usize = 2 << 10;
+
 impl Net {
+    /// Whether a client must repeat its query later, because its link is too slow for the replies.
+    /// Behind a long queue, recalls and renewals would be late, and it would lose its session.
+    pub(super) fn must_shed(&mut self, token: Token, body: &Body) -> bool {
+        let has_backlog = |net: &Net| {
+            let connection = net.connections.get(&token);
+            connection.is_some_and(|it| it.reply_bytes > limits::CLIENT_ANSWERS_BYTES_MAX / 2)
+        };
+        if !matches!(body, Body::Response(Ok(Response::QueryReply { .. }))) || !has_backlog(self) {
+            return false;
+        }
+        // A fast link takes the whole burst.
+        self.write(token);
+        has_backlog(self) && codec::length(body, SMALL_REPLY_BYTES) == Err(Status::TooLong)
+    }
+
     /// Writes to every connection that has queued data and is not throttled.
     pub(super) fn write_unsent(&mut self) {
         for _ in 0..self.unsent.len() {

@@ -147,6 +147,40 @@ fn requests_are_not_repeated_while_their_responses_queue() {
 }
 
 #[test]
+fn a_query_that_waited_for_a_recall_is_answered_once() {
+    let mut cluster = Cluster::new(2, 1).linked(100);
+    let (writer, reader) = (cluster.writeback_client(), cluster.client());
+    let ino = cluster.add_inode(writer, create_op(ROOT, "file", NewKind::File, true));
+    cluster.call(writer, calls::set_xattr(ino, b"user.large", content(1, 60_000)));
+    cluster.call(writer, calls::write(ino, &content(2, 10)));
+    let sent = cluster.percent_sent(60_000, |cluster| {
+        cluster.run.world.pause(writer);
+        let query = cluster.run.send(reader, calls::get_xattr(ino, b"user.large"));
+        cluster.run.run_for(5 * SECOND / 2);
+        cluster.run.world.resume(writer);
+        cluster.run.wait(query).expect("a value");
+    });
+    assert!(sent.iter().all(|percent| *percent <= 120), "{sent:?}");
+}
+
+#[test]
+fn concurrent_reads_fetch_a_long_layout_once() {
+    const SLOTS: u64 = 16;
+    const INLINE_BYTES: usize = 1000;
+    let mut cluster = Cluster::new(2, 1).linked(100);
+    let (writer, reader) = (cluster.client(), cluster.client());
+    let (ino, _) = cluster.create(writer);
+    let offsets = (0..SLOTS).map(|slot| slot * limits::SLOT_BYTES);
+    offsets.clone().for_each(|at| cluster.write(writer, ino, at, &content(at, INLINE_BYTES)));
+    let sent = cluster.percent_sent(SLOTS as usize * INLINE_BYTES, |cluster| {
+        let read = |offset| Call::Read { ino, range: ByteRange { offset, length: 512 << 10 } };
+        let reads = Vec::from_iter(offsets.map(|offset| cluster.run.send(reader, read(offset))));
+        reads.into_iter().for_each(|call| _ = cluster.run.wait(call).expect("the data"));
+    });
+    assert!(sent.iter().all(|percent| *percent <= 300), "{sent:?}");
+}
+
+#[test]
 fn a_burst_is_not_congestion() {
     let mut cluster = Cluster::new(2, 3).linked(8000);
     let client = cluster.writeback_client();

@@ -146,8 +146,14 @@ impl Admission {
             match waiter {
                 Waiter::Op(id) | Waiter::NonEvictingOp(id) => self.advance_op(io, metadata, id),
                 Waiter::Read(number) | Waiter::NonEvictingRead(number) => {
-                    if let Some(read) = self.caching.queue.take_blocked_read(number) {
-                        let BlockedRead { reply_to, session, query, if_delegated, .. } = read;
+                    let Some(read) = self.caching.queue.take_blocked_read(number) else { continue };
+                    let BlockedRead { reply_to, session, query, if_delegated, since } = read;
+                    // The client has repeated such a query. Answering every attempt could fill its
+                    // link for longer than a lease. A `Sync` still has later stages to start.
+                    let is_repeated = io.now.since(since) > limits::ATTEMPT_TIMEOUT;
+                    if is_repeated && !matches!(query, Query::Sync(_)) {
+                        metadata.fail(io, reply_to, Status::Busy);
+                    } else {
                         self.answer_query(io, metadata, reply_to, session, query, if_delegated);
                     }
                 }

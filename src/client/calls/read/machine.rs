@@ -155,7 +155,10 @@ impl Read {
             Some(_) => LAYOUT_GROWTH,
             None => 0,
         };
-        ahead.max(cluster.layouts.longest(ino, data_version).saturating_mul(growth))
+        let length = ahead.max(cluster.layouts.longest(ino, data_version).saturating_mul(growth));
+        // Concurrent reads would each fetch the same layout, with up to a megabyte of inline data.
+        let is_on_its_way = length > 0 && cluster.requests.is_locating(ino, self.map.range.end());
+        if is_on_its_way { 0 } else { length }
     }
 
     /// Discards the known extents and queries the whole range again, because the data may have
