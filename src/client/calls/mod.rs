@@ -674,7 +674,7 @@ impl Calls {
             self.start_commit(cluster, ino, CommitScope::All);
         }
         if let Some((ino, slot, waiting_call, success)) = compaction {
-            tracing::debug!(%ino, slot, done = outcome.is_ok(), "compaction finished");
+            tracing::debug!(%ino, slot, ?outcome, "compaction finished");
             self.data.planner.on_finished(ino, slot, outcome);
             let attempt = match outcome {
                 Ok(()) => success,
@@ -682,7 +682,9 @@ impl Calls {
                 Err(_) => Attempt::Failed,
             };
             self.data.planner.overwrites.on_finished(ino, slot, attempt);
-            if let Some(call) = waiting_call {
+            let Some(first) = waiting_call else { return };
+            let others = self.data.planner.take_waiting(ino, slot);
+            for call in [first].into_iter().chain(others) {
                 let finished = self.data.on_compacted(cluster, call, outcome);
                 self.finish_if_done(cluster, finished);
             }

@@ -181,6 +181,26 @@ fn concurrent_reads_fetch_a_long_layout_once() {
 }
 
 #[test]
+fn writes_that_find_a_slot_full_share_its_compaction() {
+    const WRITES: u64 = 400;
+    let mut cluster = Cluster::new(2, 3).linked(200);
+    let clients = [(); 4].map(|()| cluster.client());
+    let ino = cluster.put(clients[0], &content(1, limits::SLOT_BYTES as usize));
+    let sent = cluster.percent_sent(limits::SLOT_BYTES as usize, |cluster| {
+        let mut writes = Vec::new();
+        for (rank, client) in (0..).zip(clients) {
+            for offset in (0..WRITES).map(|row| (4 * row + rank) * 600) {
+                let (at, bytes) = (WriteAt::Offset(offset), content(offset, 500));
+                let write = Call::Write { ino, at, bytes, kill_privileges: false };
+                writes.push(cluster.run.send(client, write));
+            }
+        }
+        writes.into_iter().for_each(|call| _ = cluster.run.wait(call).expect("a write"));
+    });
+    assert!(sent.iter().all(|percent| *percent <= 2500), "{sent:?}");
+}
+
+#[test]
 fn a_burst_is_not_congestion() {
     let mut cluster = Cluster::new(2, 3).linked(8000);
     let client = cluster.writeback_client();

@@ -293,6 +293,16 @@ impl CompactionPlanner {
         has_capacity
     }
 
+    /// Removes the calls that wait for this slot, oldest first. They share one compaction, since
+    /// each of their own would upload the slot again, and could fail for the same reason.
+    pub(crate) fn take_waiting(&mut self, ino: InodeId, slot: u64) -> Vec<CallId> {
+        let is_same = |job: &Job| (job.0, job.1) == (ino, slot);
+        let calls =
+            self.queue.iter().rev().filter(|job| is_same(job)).filter_map(|job| job.2).collect();
+        self.queue.retain(|job| !is_same(job));
+        calls
+    }
+
     /// The file's size as a write last reported it.
     pub(crate) fn size(&self, ino: InodeId) -> Option<u64> {
         self.sizes.get(&ino).copied()

@@ -481,7 +481,7 @@ impl Write {
         if let Some(status) = self.failed {
             return WriteStep::Fail(status);
         }
-        // Other clients have the grants. The leader serves them in order, which bounds the wait.
+        // Other clients have the grants. Only recalled sessions overtake in the leader's queue.
         if status == Status::TooEarly && !matches!(self.purpose, WritePurpose::Writeback(_)) {
             (self.retries, self.retry) = (1, Retry::Commit);
             return WriteStep::Retry;
