@@ -425,6 +425,10 @@ pub struct Base {
     pub name: String,
     pub cluster: String,
     pub quality: Quality,
+    /// The flawed bases that this save supersedes in turn. They are in no version vector, so a disk
+    /// that has missed the saves in between would keep them forever.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub earlier: Vec<Base>,
 }
 
 /// The manifest of one save.

@@ -27,6 +27,12 @@ pub use savers::{Savers, open_early};
 
 const DEFAULT_SEEDS: u64 = 32;
 
+/// A disk misses all saves of the cluster that has restored a flawed one.
+#[test]
+fn a_flawed_save_is_pruned_two_restarts_later() {
+    Operator::new(7_004_049, false).run();
+}
+
 #[test]
 fn saved_files_come_back() {
     if let Some(seed) = env_number("DFS_SEED") {

@@ -17,12 +17,14 @@ pub mod tasks;
 
 use serde::{Deserialize, Serialize};
 
-use super::format::{Base, Manifest, Version};
+use super::format::{Base, Manifest, Quality, Version};
 
 /// Ends the name of a save that a restore has passed over. No release prunes such a name.
 pub const UNRESTORED: &str = ".unrestored";
 /// Ends the name of a save that has made way for a copy, but may have files that the copy lacks.
 pub const REPLACED: &str = ".replaced";
+/// How many restarts a version vector covers.
+const ANCESTORS_MAX: usize = 32;
 
 /// A manifest in a save directory.
 #[derive(Clone, Debug)]
@@ -58,6 +60,11 @@ pub fn original_name(file_name: &str) -> &str {
         Some((name, _)) if is_set_aside => name,
         _ => file_name,
     }
+}
+
+/// The restored saves that a save continues, newest first.
+fn bases(save: &Manifest) -> impl Iterator<Item = &Base> {
+    save.base.iter().flat_map(|base| [base].into_iter().chain(&base.earlier))
 }
 
 impl Save {
@@ -121,7 +128,12 @@ impl Ancestry {
     /// That of a cluster that has restored all of this save.
     pub fn after_restoring(name: &str, save: &Manifest) -> Ancestry {
         let cluster = save.cluster.clone();
-        let base = Base { name: original_name(name).into(), cluster, quality: save.quality() };
+        let quality = save.quality();
+        let flawed =
+            bases(save).filter(|it| it.quality < Quality::Complete && it.quality <= quality);
+        let flatten = |base: &Base| Base { earlier: Vec::new(), ..base.clone() };
+        let earlier = flawed.take(ANCESTORS_MAX).map(flatten).collect();
+        let base = Base { name: original_name(name).into(), cluster, quality, earlier };
         let includes = if save.flaw.is_none() { save.includes.clone() } else { Vec::new() };
         Ancestry { includes, base: Some(base) }
     }

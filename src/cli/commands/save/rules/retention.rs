@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Listing, Save, UNRESTORED};
+use super::{Listing, Save, UNRESTORED, bases};
 use crate::commands::save::format::Manifest;
 
 /// How many of the newest saves stay in any case.
@@ -94,9 +94,8 @@ fn supersedes(later: &Save, earlier: &Save) -> bool {
         // Of two overlapping saves, the one that began first can get the later name.
         old.is_in(&new.includes) != Some(false)
     } else {
-        let base = new.base.as_ref().filter(|base| base.quality >= old.quality());
         new.series() == old.series() && !later.is_unrestored()
-            || base.is_some_and(|base| earlier.leads_to(base))
+            || bases(new).any(|base| base.quality >= old.quality() && earlier.leads_to(base))
             || old.is_in(&new.includes) == Some(true)
     };
     continues && new.quality() >= old.quality() && (later.is_intact || !earlier.is_intact)

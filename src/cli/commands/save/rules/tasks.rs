@@ -4,12 +4,9 @@ use dfs_proto::types::ClusterId;
 use dfs_proto::wire::internal::saves::{Order, SaveId, SaveNotes, SavesState, Task};
 use dfs_proto::wire::message::StatusReport;
 
-use super::{Ancestry, Listing, Save};
+use super::{ANCESTORS_MAX, Ancestry, Listing, Save};
 use crate::commands::save::format::{Manifest, Quality, Version};
 use crate::commands::save::report::Saved;
-
-/// How many restarts a version vector covers.
-const ANCESTORS_MAX: usize = 32;
 
 /// The newest save in a directory, as a task reports it. The default stands for none.
 #[derive(Clone, Debug, Default)]
