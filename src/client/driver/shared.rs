@@ -331,6 +331,7 @@ mod tests {
         fn on_input(&mut self, _now: Time, _input: ()) {
             assert!(!self.has_results, "the previous results were not drained");
             self.has_results = true;
+            #[allow(clippy::disallowed_methods)] // Stands in for slow work.
             std::thread::sleep(self.input_time);
         }
         fn on_link(&mut self, now: Time, _event: LinkEvent) {
