@@ -149,9 +149,9 @@ impl Admission {
                     let Some(read) = self.caching.queue.take_blocked_read(number) else { continue };
                     let BlockedRead { reply_to, session, query, if_delegated, since } = read;
                     // The client has repeated such a query. Answering every attempt could fill its
-                    // link for longer than a lease. A `Sync` still has later stages to start.
+                    // link for longer than a lease.
                     let is_repeated = io.now.since(since) > limits::ATTEMPT_TIMEOUT;
-                    if is_repeated && !matches!(query, Query::Sync(_)) {
+                    if is_repeated && may_have_large_reply(&query) {
                         metadata.fail(io, reply_to, Status::Busy);
                     } else {
                         self.answer_query(io, metadata, reply_to, session, query, if_delegated);
@@ -480,6 +480,18 @@ impl Admission {
             || namespace.is_locked_by_other(session, ino)
             || namespace.writer(ino).is_some_and(|writer| writer != session)
     }
+}
+
+/// For the queries that can wait for a recall.
+fn may_have_large_reply(query: &Query) -> bool {
+    matches!(
+        query,
+        Query::Extents { .. }
+            | Query::LookupFile(_)
+            | Query::ReadDirectory { .. }
+            | Query::Xattr { .. }
+            | Query::Xattrs { .. }
+    )
 }
 
 fn log_state(metadata: &MetadataStore) -> LogState {
