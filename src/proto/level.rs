@@ -2,15 +2,15 @@
 //! release supports all levels from the first up to its own. Peers exchange their levels in the
 //! handshake, and the connection uses the lower one.
 //!
-//! All format changes between two releases share one level. To add level 29, raise [`Level::OWN`]
+//! All format changes between two releases share one level. To add level 30, raise [`Level::OWN`]
 //! and describe the level there. Released encodings never change. Types are only extended at the
 //! end, in one of these ways:
 //!
-//! - `field: Since<29, T>`, if an older peer can do without the field.
-//! - `Variant(Needs<29, T>)` for anything else. On a connection with a lower level, such a request
+//! - `field: Since<30, T>`, if an older peer can do without the field.
+//! - `Variant(Needs<30, T>)` for anything else. On a connection with a lower level, such a request
 //!   fails with `NotSupported`, so keep a fallback.
 //! - A new [`Status`](crate::status::Status) or operation kind, paired with an older one that is
-//!   sent to peers below level 29. The enum's `newer()` lists these pairs.
+//!   sent to peers below level 30. The enum's `newer()` lists these pairs.
 //!
 //! At lower levels, an extended type encodes exactly as it did before.
 //!
@@ -120,7 +120,8 @@ impl Level {
     ///   Sessions journal extended attributes and the extension of files, and apply default ACLs.
     ///   The leader reports a backlog to the senders of inline data, and serves extended
     ///   attributes in bulk.
-    pub const OWN: Level = Level(28);
+    /// - 29: not released yet.
+    pub const OWN: Level = Level(29);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.
     pub const fn new(number: u16) -> Level {
