@@ -22,6 +22,7 @@ mod journal;
 mod range;
 pub(crate) mod read;
 mod recall_progress;
+mod refusals;
 mod rewrites;
 mod steps;
 pub(crate) mod suspension;

@@ -9,6 +9,7 @@ use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{AllocateMode, Op, OpReply, Query, QueryReply};
 
 use super::compaction::planner::CompactionPlanner;
+use super::refusals::{Decision, Purpose, Refusal, Stall};
 use crate::interface::{Call, Reply};
 use crate::requests::RETRIES_MAX;
 
@@ -174,19 +175,25 @@ impl RangeWork {
     /// Called when the request was refused, or when a compaction that it needed has failed.
     pub(crate) fn on_refused(&mut self, status: Status) -> RangeStep {
         self.retries += 1;
-        match (status, self.changed()) {
-            (Status::Busy, Some((ino, offset))) if self.retries <= RETRIES_MAX => {
-                RangeStep::Compact(ino, offset / limits::SLOT_BYTES)
-            }
-            (Status::FreeingSpace, Some(_)) if self.retries <= RETRIES_MAX => RangeStep::Retry,
-            _ => RangeStep::Done(self.give_up(status)),
+        let Some((ino, offset)) = self.changed() else { return RangeStep::Done(Err(status)) };
+        let refusal = match status {
+            Status::Busy => Refusal::Busy,
+            Status::FreeingSpace => Refusal::FreeingSpace,
+            _ => Refusal::Final(status),
+        };
+
+        let stall = Stall { refusals: self.retries, has_time: false };
+        match stall.decide(ino, Purpose::Application, refusal) {
+            // Without uploads, a compaction is the only remedy.
+            Decision::Retry(_) => RangeStep::Compact(ino, offset / limits::SLOT_BYTES),
+            Decision::Wait => RangeStep::Retry,
+            Decision::Fail(status) => RangeStep::Done(self.give_up(status)),
         }
     }
 
     /// The result of a call that cannot be completed. A copy that made progress returns a short
     /// count, and the application gets the error when it continues.
     pub(crate) fn give_up(&self, status: Status) -> Result<Reply, Status> {
-        let status = if status == Status::FreeingSpace { Status::NoSpace } else { status };
         self.reply().filter(|_| self.is_copy() && self.done > 0).ok_or(status)
     }
 }

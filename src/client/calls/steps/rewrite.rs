@@ -14,6 +14,7 @@ use crate::calls::Calls;
 use crate::calls::data_path::{DataPath, Finished};
 use crate::calls::read::extents::ExtentMap;
 use crate::calls::read::machine::Read;
+use crate::calls::refusals::{Decision, Purpose, Refusal, Stall};
 use crate::calls::rewrites::chunk_splits::{SplitStep, Splits};
 use crate::calls::rewrites::plan::{Selection, plan_rewrite, select_chunks, select_ranges};
 use crate::calls::rewrites::queue::{Member, Rewrite, Rewrites};
@@ -166,23 +167,27 @@ impl Calls {
         cluster: &mut Cluster,
         call: CallId,
         write: &Write,
-        mut result: Result<Reply, Status>,
+        result: Result<Reply, Status>,
     ) {
         let now = cluster.now();
         let rewrites = &mut self.data.rewrites;
-        match result {
-            Ok(_) => rewrites.on_success(now),
-            // Other clients may be using the memory that nodes keep for this, so try again.
-            Err(Status::NoSpace)
-                if write.found_nodes_full
-                    && now
-                        < rewrites.on_nodes_full(now, write.ino) + cluster.io.config.op_timeout =>
-            {
-                result = Err(Status::MissingReceipts)
+        let result = match result {
+            Ok(reply) => {
+                rewrites.on_success(now);
+                Ok(reply)
             }
-            Err(_) => {}
-        }
-        self.on_rewrite_result(cluster, call, result.map_err(|status| write.failure(status)));
+            Err(Status::NoSpace) if write.found_nodes_full => {
+                let began = rewrites.on_nodes_full(now, write.ino);
+                let has_time = now < began + cluster.io.config.op_timeout;
+                let stall = Stall { refusals: 1, has_time };
+                match stall.decide(write.ino, Purpose::Application, Refusal::NodesFull) {
+                    Decision::Fail(status) => Err(Failure::Other(status)),
+                    Decision::Wait | Decision::Retry(_) => Err(Failure::NodesFull),
+                }
+            }
+            Err(status) => Err(write.failure(status)),
+        };
+        self.on_rewrite_result(cluster, call, result);
     }
 
     /// Handles the result of any step after the slots were read, and starts the next.
@@ -251,6 +256,7 @@ impl Calls {
                 true
             }
             Err(Failure::NeedsSmallerScope) => false,
+            Err(Failure::NodesFull) => true,
             Err(Failure::Other(Status::Conflict | Status::MissingReceipts)) => true,
             Err(Failure::Other(Status::NoSpace | Status::QuotaExceeded | Status::Damaged)) => false,
             // The commit may have been applied, so its writes must not be repeated. The file's

@@ -16,7 +16,7 @@ use crate::calls::read::machine::Read;
 use crate::calls::rewrites::plan::avoid_padding;
 use crate::calls::table::{Changed, Submitted, Work};
 use crate::calls::write::machine::{
-    Original, Reorganize, Scope, Write, WritePurpose, WriteStep, with_condition,
+    Original, Reorganize, Scope, Space, Write, WritePurpose, WriteStep, with_condition,
 };
 use crate::calls::write::patches::{Piece, plan, plan_segments};
 use crate::calls::write::stream_queue::Stage;
@@ -402,48 +402,15 @@ impl DataPath {
         id: CallId,
         result: Result<OpReply, Status>,
     ) -> Finished {
-        let Write { ino, purpose, .. } = *self.table.write(id)?;
-        let now = cluster.now();
-        let may_wait = self.space_waits.may_wait(now, ino, || self.table.changes(Some(ino)).len());
-        let running = self.table.get_mut(id)?;
-        let Work::Write(write) = &mut running.work else { return None };
         let replied = match result {
             Ok(replied) => replied,
-            Err(Status::Conflict) if self.merges.contains(id) => {
-                // A compaction changes the extents without outdating the cached layout.
-                cluster.on_stale_layout(ino);
-                return Some((id, Err(Status::Conflict)));
-            }
-            Err(status) => {
-                let planner = &mut self.planner;
-                let session = &mut cluster.requests.session;
-                let status = match status {
-                    _ if matches!(purpose, WritePurpose::Compaction { .. }) => status,
-                    Status::NoSpace | Status::FreeingSpace if !may_wait => Status::NoSpace,
-                    // Space may be short only because of what this client has overwritten.
-                    Status::NoSpace | Status::FreeingSpace if planner.overwrites.reclaim() => {
-                        Status::FreeingSpace
-                    }
-                    _ => status,
-                };
-                if matches!(status, Status::Busy | Status::FreeingSpace)
-                    && (running.token.is_some() || matches!(purpose, WritePurpose::Rewrite { .. }))
-                    && now < running.deadline
-                {
-                    write.allow_retry(status);
-                }
-                if status == Status::TooEarly {
-                    running.deadline = cluster.io.op_deadline();
-                }
-                let step = write.on_refused(now, status, planner, session);
-                // A refused commit did not return the delegation. Clear the flag so that other
-                // calls on the file need not wait through the retries.
-                if matches!(purpose, WritePurpose::Writeback(_)) && !write.returned {
-                    cluster.update_write_state(ino, |state| state.is_return_in_commit = false);
-                }
-                return self.on_write_step(cluster, id, step);
-            }
+            Err(status) => return self.on_commit_refused(cluster, id, status),
         };
+
+        let now = cluster.now();
+        let running = self.table.get_mut(id)?;
+        let Work::Write(write) = &mut running.work else { return None };
+        let Write { ino, purpose, .. } = **write;
         running.deadline = cluster.io.op_deadline();
         let part = write.on_committed(replied, &mut cluster.requests.session)?;
         if let Some((offset, attributes)) = &part.written
@@ -468,6 +435,45 @@ impl DataPath {
             Some(result) => Some((id, result.map(Reply::Op))),
             None => self.store(cluster, id, Vec::new()),
         }
+    }
+
+    fn on_commit_refused(&mut self, cluster: &mut Cluster, id: CallId, status: Status) -> Finished {
+        let Write { ino, purpose, .. } = *self.table.write(id)?;
+        if status == Status::Conflict && self.merges.contains(id) {
+            // A compaction changes the extents without outdating the cached layout.
+            cluster.on_stale_layout(ino);
+            return Some((id, Err(status)));
+        }
+
+        let now = cluster.now();
+        let may_wait = self.space_waits.may_wait(now, ino, || self.table.changes(Some(ino)).len());
+        let is_freeing = match (purpose, status) {
+            (WritePurpose::Compaction { .. }, _) => status == Status::FreeingSpace,
+            (_, Status::NoSpace | Status::FreeingSpace) if may_wait => {
+                // Space may be short only because of what this client has overwritten.
+                let frees_own = self.planner.overwrites.reclaim();
+                frees_own || status == Status::FreeingSpace
+            }
+            _ => false,
+        };
+        let space = Space { is_freeing, are_nodes_full: self.planner.are_nodes_full(now) };
+
+        let running = self.table.get_mut(id)?;
+        let Work::Write(write) = &mut running.work else { return None };
+        let has_time = now < running.deadline;
+        if status == Status::TooEarly {
+            running.deadline = cluster.io.op_deadline();
+        }
+        let refusal = write.classify(status, space);
+        let session = &mut cluster.requests.session;
+        let step = write.on_refused(now, refusal, has_time, &mut self.planner, session);
+
+        // A refused commit did not return the delegation. Clear the flag so that other calls on
+        // the file need not wait through the retries.
+        if matches!(purpose, WritePurpose::Writeback(_)) && !write.returned {
+            cluster.update_write_state(ino, |state| state.is_return_in_commit = false);
+        }
+        self.on_write_step(cluster, id, step)
     }
 
     pub(super) fn on_write_step(

@@ -19,6 +19,7 @@ use super::hashing::HashQueue;
 use super::held_queue::Group;
 use super::patches::{CommitState, Content, Piece, WritePart, extend_parts};
 use crate::calls::compaction::planner::CompactionPlanner;
+use crate::calls::refusals::{Decision, Purpose, Refusal, Remedy, Stall};
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
 use crate::requests::RETRIES_MAX;
@@ -43,6 +44,24 @@ pub(crate) enum WritePurpose {
     /// Compacts a file of this version as part of a batch, and is never retried. See
     /// [`crate::calls::steps::small_files`].
     SmallFile(LayoutVersion),
+}
+
+impl From<WritePurpose> for Purpose {
+    fn from(purpose: WritePurpose) -> Self {
+        match purpose {
+            WritePurpose::WriteThrough { .. } | WritePurpose::Rewrite { .. } => Self::Application,
+            WritePurpose::Writeback(_) => Self::Writeback,
+            WritePurpose::Compaction { .. } | WritePurpose::SmallFile(_) => Self::Compaction,
+        }
+    }
+}
+
+/// What the client knows about the cluster's space when a commit is refused.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Space {
+    /// Whether space is being freed, and this write may wait for it.
+    pub(crate) is_freeing: bool,
+    pub(crate) are_nodes_full: bool,
 }
 
 /// The next step of a write.
@@ -71,6 +90,8 @@ pub(crate) enum Failure {
     NeedsSplit,
     /// Those chunks cannot be split, so the rewrite must replace fewer; see [`Scope`].
     NeedsSmallerScope,
+    /// The nodes have no memory for a rewrite now, but may have soon.
+    NodesFull,
     Other(Status),
 }
 
@@ -451,16 +472,37 @@ impl Write {
         (self.ino, part.end(), self.is_complete())
     }
 
-    /// Lowers the retry count, so that a temporary refusal is retried until the call's deadline.
-    /// The normal retry limit is too short for a leadership transfer (about a second) or for
-    /// freeing space (several seconds). Call this before [`Write::on_refused`].
-    pub(crate) fn allow_retry(&mut self, refusal: Status) {
-        // Waiting does not help if there is no space to compact the slot.
-        if !self.no_space_to_compact {
-            // Waiting for space may use up only half of the retries. The rest are reserved in case
-            // the commit is later refused for another reason.
-            let left = if refusal == Status::FreeingSpace { RETRIES_MAX / 2 } else { 1 };
-            self.retries = self.retries.min(RETRIES_MAX - left);
+    /// Interprets the status with which the next commit was refused.
+    pub(crate) fn classify(&self, status: Status, space: Space) -> Refusal {
+        let Some(part) = self.parts.front() else { return Refusal::Final(status) };
+        let may_rewrite = matches!(self.reorganize, Reorganize::CompactOrRewrite(_));
+        let is_rewrite = matches!(self.purpose, WritePurpose::Rewrite { .. });
+        let is_writeback = matches!(self.purpose, WritePurpose::Writeback(_));
+        let has_inline = part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_)));
+        let needs_grant = part.chunks.iter().any(|chunk| chunk.needs_grant);
+        let bytes: u64 = part.chunks.iter().map(|chunk| chunk.bytes.len() as u64).sum();
+        let is_large = bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES;
+
+        match status {
+            // Full nodes cannot hold a large overwrite beside the old data.
+            Status::MissingReceipts if needs_grant && is_large && may_rewrite => {
+                Refusal::Final(Status::Full)
+            }
+            Status::MissingReceipts if needs_grant => Refusal::Granted,
+            Status::MissingReceipts | Status::StaleMap => Refusal::MissingReplicas,
+            Status::Conflict if !is_rewrite && !part.chunks.is_empty() => Refusal::AbandonedUploads,
+            Status::TooEarly if is_writeback => Refusal::AheadOfJournal,
+            Status::TooEarly => Refusal::GrantsTaken,
+            Status::NoSpace | Status::FreeingSpace => match space.is_freeing {
+                is_freeing if has_inline => Refusal::InlineFull { is_freeing },
+                true => Refusal::FreeingSpace,
+                false => Refusal::Final(Status::NoSpace),
+            },
+            // One rewrite serves all writes that wait for the slot, and they drop their uploads.
+            Status::Busy if may_rewrite && space.are_nodes_full => Refusal::Final(Status::Full),
+            Status::Busy if self.no_space_to_compact => Refusal::NoSpaceToCompact,
+            Status::Busy => Refusal::Busy,
+            _ => Refusal::Final(status),
         }
     }
 
@@ -468,84 +510,61 @@ impl Write {
     pub(crate) fn on_refused(
         &mut self,
         now: Time,
-        status: Status,
+        refusal: Refusal,
+        has_time: bool,
         planner: &mut CompactionPlanner,
         session: &mut Session,
     ) -> WriteStep {
         self.withdraw_commit();
-        let Some(part) = self.parts.front_mut() else { return WriteStep::Fail(status) };
-        // After these three errors, the commit may have been applied and so have returned the
-        // delegation. Any other error guarantees that the commit was not applied.
-        self.returned |= part.returns_right
-            && matches!(status, Status::TimedOut | Status::Unavailable | Status::Disconnected);
+        // Any other error guarantees that the commit was not applied, and has returned nothing.
+        let may_be_applied = matches!(
+            refusal,
+            Refusal::Final(Status::TimedOut | Status::Unavailable | Status::Disconnected)
+        );
+        self.returned |= may_be_applied && self.parts.front().is_some_and(|it| it.returns_right);
         if let Some(status) = self.failed {
             return WriteStep::Fail(status);
         }
-        // Other clients have the grants. Only recalled sessions overtake in the leader's queue.
-        if status == Status::TooEarly && !matches!(self.purpose, WritePurpose::Writeback(_)) {
-            (self.retries, self.retry) = (1, Retry::Commit);
-            return WriteStep::Retry;
-        }
-        self.retries += 1;
-        let compacts = matches!(self.purpose, WritePurpose::Compaction { .. });
-        if self.retries > RETRIES_MAX || compacts && status != Status::MissingReceipts {
-            if let (WritePurpose::Compaction { slot, .. }, Status::Conflict) =
-                (self.purpose, status)
-            {
-                planner.on_conflict(now, self.ino, slot);
+
+        let purpose = Purpose::from(self.purpose);
+        let has_time = has_time && purpose == Purpose::Application && !self.no_space_to_compact;
+        // Waiting leaves some retries for refusals of other kinds.
+        self.retries = 1 + match refusal {
+            Refusal::GrantsTaken => 0,
+            Refusal::Busy if has_time => self.retries.min(RETRIES_MAX - 1),
+            Refusal::FreeingSpace | Refusal::InlineFull { is_freeing: true } if has_time => {
+                self.retries.min(RETRIES_MAX / 2)
             }
-            // A compaction passes `FreeingSpace` on to the blocked call, which may retry.
-            // Applications only ever see `NoSpace`.
-            let no_space = match status {
-                Status::FreeingSpace => !compacts,
-                Status::Busy => self.no_space_to_compact,
-                _ => false,
-            };
-            return WriteStep::Fail(if no_space { Status::NoSpace } else { status });
-        }
-        let may_rewrite = matches!(self.reorganize, Reorganize::CompactOrRewrite(_));
-        let has_inline = part.patches.iter().any(|patch| matches!(patch.source, Source::Inline(_)));
-        match status {
-            Status::MissingReceipts if part.chunks.iter().any(|chunk| chunk.needs_grant) => {
-                let bytes: u64 = part.chunks.iter().map(|chunk| chunk.bytes.len() as u64).sum();
-                // Full nodes cannot hold a large overwrite beside the old data.
-                if bytes > REWRITE_SLOTS_MAX * limits::SLOT_BYTES && may_rewrite {
-                    return WriteStep::Fail(Status::Full);
-                }
-                self.retry = Retry::MissingReplicas;
-                WriteStep::Store(self.retry(session))
-            }
-            Status::Conflict if matches!(self.purpose, WritePurpose::Rewrite { .. }) => {
-                WriteStep::Fail(status)
-            }
-            Status::MissingReceipts | Status::StaleMap => {
-                self.retry = Retry::MissingReplicas;
-                WriteStep::AwaitMap
-            }
-            Status::Conflict if !part.chunks.is_empty() => {
-                self.retry = Retry::NewUploads;
-                WriteStep::Retry
-            }
-            // The commit overtook a journal entry that it depends on. Queue it again; this time it
-            // waits until that entry is applied.
-            Status::TooEarly => WriteStep::Store(Vec::new()),
-            // Wait for the space to be freed. A commit with inline data waits for only half of its
-            // retries, because inline data has a separate limit that deleting other files may not
-            // relieve.
-            Status::FreeingSpace if !has_inline || self.retries < RETRIES_MAX / 2 => {
+            _ => self.retries,
+        };
+        let stall = Stall { refusals: self.retries, has_time };
+        match stall.decide(self.ino, purpose, refusal) {
+            Decision::Retry(remedy) => self.apply(now, remedy, planner, session),
+            Decision::Wait => {
                 self.retry = Retry::Commit;
                 WriteStep::Retry
             }
-            Status::NoSpace | Status::FreeingSpace if has_inline => {
-                // Inline space is exhausted, so store the data as chunks.
-                planner.on_inline_full(now);
-                WriteStep::Store(inline_to_chunks(part, session))
+            Decision::Fail(status) => {
+                if let WritePurpose::Compaction { slot, .. } = self.purpose
+                    && status == Status::Conflict
+                {
+                    planner.on_conflict(now, self.ino, slot);
+                }
+                WriteStep::Fail(status)
             }
-            // One rewrite serves all writes that wait for the slot, and they drop their uploads.
-            Status::Busy if may_rewrite && planner.are_nodes_full(now) => {
-                WriteStep::Fail(Status::Full)
-            }
-            Status::Busy => {
+        }
+    }
+
+    fn apply(
+        &mut self,
+        now: Time,
+        remedy: Remedy,
+        planner: &mut CompactionPlanner,
+        session: &mut Session,
+    ) -> WriteStep {
+        let part = self.parts.front_mut().expect("without a commit, every refusal is final");
+        match remedy {
+            Remedy::Compact => {
                 self.retry = Retry::Commit;
                 // The leader does not say which slot has too many extents, so compact each in turn.
                 // A slot that does not need it costs one query.
@@ -553,7 +572,24 @@ impl Write {
                 let last = planner.size(self.ino).map(|size| size / limits::SLOT_BYTES);
                 WriteStep::Compact(self.slots_to_compact.pop().or(last))
             }
-            _ => WriteStep::Fail(status),
+            Remedy::UseChunks => {
+                planner.on_inline_full(now);
+                WriteStep::Store(inline_to_chunks(part, session))
+            }
+            Remedy::UseGrant => {
+                self.retry = Retry::MissingReplicas;
+                WriteStep::Store(self.retry(session))
+            }
+            Remedy::AddReplicas => {
+                self.retry = Retry::MissingReplicas;
+                WriteStep::AwaitMap
+            }
+            Remedy::UploadAgain => {
+                self.retry = Retry::NewUploads;
+                WriteStep::Retry
+            }
+            // A commit that was refused before is queued until its journal entry is applied.
+            Remedy::AwaitJournal => WriteStep::Store(Vec::new()),
         }
     }
 
@@ -655,6 +691,16 @@ mod tests {
         (write, chunks)
     }
 
+    fn refuse(
+        write: &mut Write,
+        status: Status,
+        planner: &mut CompactionPlanner,
+        session: &mut Session,
+    ) -> WriteStep {
+        let refusal = write.classify(status, Space::default());
+        write.on_refused(NOW, refusal, true, planner, session)
+    }
+
     fn stored(chunk: &NewChunk) -> Uploaded {
         let hash = chunk.hash;
         let length = chunk.bytes.len() as u32;
@@ -690,7 +736,7 @@ mod tests {
             let sent = chunks[0].upload_id;
             write.on_uploaded(stored(&chunks[0]));
             write.next_commit(false).unwrap();
-            let step = write.on_refused(NOW, status, &mut planner, &mut session);
+            let step = refuse(&mut write, status, &mut planner, &mut session);
             assert!(matches!(step, WriteStep::AwaitMap | WriteStep::Retry), "{step:?}");
             let again = write.retry(&mut session);
             assert_eq!((again.len(), again[0].receipts.len()), (1, receipts));
@@ -705,11 +751,11 @@ mod tests {
         let (mut write, chunks) = write(100_000, &mut session);
         write.on_uploaded(stored(&chunks[0]));
         write.next_commit(false).unwrap();
-        write.on_refused(NOW, Status::Conflict, &mut planner, &mut session);
+        refuse(&mut write, Status::Conflict, &mut planner, &mut session);
         // Resend the commit during the retry delay, as happens when another upload finishes.
         write.next_commit(false).unwrap();
         let again = write.retry(&mut session);
-        write.on_refused(NOW, Status::Conflict, &mut planner, &mut session);
+        refuse(&mut write, Status::Conflict, &mut planner, &mut session);
         assert!(write.retry(&mut session).is_empty());
         write.on_uploaded(stored(&again[0]));
         assert!(write.next_commit(false).is_some());
@@ -726,30 +772,10 @@ mod tests {
         let mut write = Write::new(FILE, purpose);
         write.add(pieces, &mut session);
         write.next_commit(false).unwrap();
-        let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
+        let step = refuse(&mut write, Status::Busy, &mut planner, &mut session);
         assert!(matches!(step, WriteStep::Compact(Some(1))));
         assert!(matches!(write.on_compacted(Ok(())), WriteStep::Compact(Some(0))));
         assert!(matches!(write.on_compacted(Ok(())), WriteStep::Retry));
-    }
-
-    #[test]
-    fn write_retries_overloaded_leader_until_deadline() {
-        let mut session = Session::new(SessionId(1));
-        let mut planner = CompactionPlanner::default();
-        let (mut write, _) = write(100, &mut session);
-        for _ in 0..2 * RETRIES_MAX {
-            write.next_commit(false).unwrap();
-            write.allow_retry(Status::Busy);
-            let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
-            assert!(matches!(step, WriteStep::Compact(Some(0))));
-            assert!(matches!(write.on_compacted(Ok(())), WriteStep::Retry));
-        }
-        write.next_commit(false).unwrap();
-        let step = write.on_refused(NOW, Status::Busy, &mut planner, &mut session);
-        assert!(
-            matches!(step, WriteStep::Fail(Status::Busy)),
-            "without `allow_retry`, the write fails at the retry limit"
-        );
     }
 
     #[test]
@@ -758,7 +784,7 @@ mod tests {
         let mut planner = CompactionPlanner::default();
         let (mut write, chunks) = write(100, &mut session);
         assert!(chunks.is_empty() && write.next_commit(false).is_some());
-        let step = write.on_refused(NOW, Status::NoSpace, &mut planner, &mut session);
+        let step = refuse(&mut write, Status::NoSpace, &mut planner, &mut session);
         assert!(matches!(step, WriteStep::Store(chunks) if chunks.len() == 1));
         assert!(planner.inline_max(NOW) < limits::INLINE_WRITE_BYTES_MAX);
     }
