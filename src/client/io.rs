@@ -23,6 +23,7 @@ use crate::environment::Environment;
 use crate::ids::{CallId, RequestId, TransferId};
 use crate::interface::{Counters, Output};
 use crate::jobs::Jobs;
+use crate::shortage::Shortage;
 
 /// The state of the client's connection to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +106,7 @@ pub(crate) struct Io {
     pub(crate) random: Random,
     pub(crate) counters: Counters,
     pub(crate) jobs: Jobs,
+    pub(crate) shortage: Shortage,
     waiters: IdMap<Ticket, Waiter>,
     timers: IdMap<Timer, Time>,
     /// A copy of some `timers`, by [`Timer::recomputed_index`].
@@ -131,6 +133,7 @@ impl Io {
             random,
             counters: Counters::default(),
             jobs: Jobs::default(),
+            shortage: Shortage::default(),
             waiters: IdMap::default(),
             timers: IdMap::default(),
             recomputed: [None; 4],

@@ -22,6 +22,7 @@ mod locks;
 mod lru;
 mod metadata;
 mod requests;
+mod shortage;
 mod succession;
 mod unflushed;
 mod writeback;

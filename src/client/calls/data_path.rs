@@ -21,7 +21,6 @@ use super::rewrites::queue::Rewrites;
 use super::table::{CallTable, Changed, Running, StagedChunk, Work};
 use super::write::held_queue::HeldCommits;
 use super::write::page_merges::Merges;
-use super::write::space_waits::SpaceWaits;
 use super::write::stream_queue::Streams;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
@@ -54,7 +53,6 @@ pub(crate) struct DataPath {
     pub(super) streams: Streams,
     pub(super) merges: Merges,
     pub(super) rewrites: Rewrites,
-    pub(super) space_waits: SpaceWaits,
     /// The just-uploaded data of a file that is about to be renamed or linked. Set only while the
     /// rename or link call is being resumed.
     pub(super) staged: Option<StagedChunk>,
@@ -111,13 +109,9 @@ impl DataPath {
 
     /// Schedules a retry of the call, with exponential backoff.
     pub(crate) fn retry_later(&mut self, cluster: &mut Cluster, id: CallId) {
-        let Some(running) = self.table.get_mut(id) else { return };
-        let attempt = match &running.work {
-            Work::Write(write) => write.retries,
-            Work::Range(work) => work.retries,
-            _ => return,
-        };
-        schedule_retry(cluster, id, attempt, running.deadline);
+        if let Some(stall) = self.table.stall_mut(id) {
+            schedule_retry(cluster, id, stall.refusals, Time::NEVER);
+        }
     }
 
     /// Extends all deadlines by the time for which this process was paused.

@@ -64,6 +64,7 @@ use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
 use crate::metadata::read_times::FileTimes;
 use crate::requests::{RequestPurpose, Target};
+use crate::shortage::space_timeout;
 use crate::writeback::dirty::{CommitScope, DirtySnapshot};
 use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
 
@@ -88,7 +89,6 @@ impl Calls {
             streams: Default::default(),
             merges: Default::default(),
             rewrites: Default::default(),
-            space_waits: Default::default(),
             staged: None,
             restoring: Default::default(),
             session_end: None,
@@ -447,23 +447,10 @@ impl Calls {
                 self.finish_if_done(cluster, finished);
             }
             Work::Range(work) => {
+                let planner = &mut self.data.planner;
                 let step = match result {
-                    Ok(response) => {
-                        running.deadline = cluster.io.op_deadline();
-                        work.on_reply(cluster.now(), response, &mut self.data.planner)
-                    }
-                    Err(status @ (Status::Busy | Status::FreeingSpace))
-                        if cluster.now() < running.deadline =>
-                    {
-                        work.on_delayed(status)
-                    }
-                    Err(Status::NoSpace)
-                        if cluster.now() < running.deadline
-                            && self.data.planner.overwrites.reclaim() =>
-                    {
-                        work.on_delayed(Status::FreeingSpace)
-                    }
-                    Err(status) => work.on_refused(status),
+                    Ok(response) => work.on_reply(cluster.now(), response, planner),
+                    Err(status) => work.on_refused(&cluster.io, status, planner),
                 };
                 let finished = self.data.on_range_step(cluster, id, step);
                 self.finish_if_done(cluster, finished);
@@ -520,7 +507,13 @@ impl Calls {
     pub(crate) fn on_timer(&mut self, cluster: &mut Cluster, id: CallId) {
         let awaits_calls = self.data.table.awaits_calls(id);
         let Some(running) = self.data.table.get_mut(id) else { return };
-        let deadline = running.deadline;
+        // A commit that lacks space is no reason to wait as long as for a silent cluster.
+        let timeout = cluster.io.config.op_timeout;
+        let deadline = match self.data.writeback.failure_for(id) {
+            Some(Status::NoSpace) => running.deadline - (timeout - space_timeout(timeout)),
+            _ => running.deadline,
+        };
+
         match &mut running.work {
             Work::Read(read) => read.reload_extents(cluster, id),
             Work::Compaction(compaction) => compaction.read.reload_extents(cluster, id),
@@ -591,10 +584,7 @@ impl Calls {
         cluster.io.disarm(Timer::Call(id));
         let result = result.map(|reply| self.with_dirty(cluster, reply));
         let outcome = result.as_ref().map(|_| ()).map_err(|status| *status);
-        let next_piece = self.data.streams.on_finished(id, outcome);
-        if let Some(next) = next_piece.and_then(|next| self.data.table.get_mut(next)) {
-            next.deadline = cluster.io.op_deadline();
-        }
+        self.data.streams.on_finished(id, outcome);
         if let (Work::Read(read), Some(_)) = (&running.work, running.token)
             && let Some(file) = &read.map.attributes
             && cluster.io.environment.counts_reads
@@ -728,7 +718,7 @@ impl Calls {
         {
             let range = ByteRange { offset, length: length as u64 };
             let is_changing = self.data.table.is_changing(ino);
-            let has_space = self.data.writeback.may_have_space(cluster.now());
+            let has_space = self.data.writeback.may_have_space(cluster);
             match self.data.merges.next_step(cluster, id, ino, is_changing, has_space) {
                 MergeStep::Buffer => {
                     let dirty = self.data.writeback.dirty.snapshot(ino, range);
@@ -778,7 +768,7 @@ impl Calls {
     /// Starts a write-through once all dirty data that must precede it is committed.
     fn begin_write_through(&mut self, cluster: &mut Cluster, new: Submitted, ino: InodeId) {
         self.data.writeback.announce_credit(cluster, ino);
-        let files = self.data.writeback.files_before_write(cluster.now(), ino);
+        let files = self.data.writeback.files_before_write(cluster, ino);
         if files.is_empty() {
             return self.write_through(cluster, new);
         }
@@ -832,6 +822,13 @@ impl Calls {
             return;
         }
         self.continue_waiting(cluster, ino);
+        if result == Err(Status::NoSpace) {
+            // These calls now have less time.
+            for call in self.data.writeback.waits.calls_waiting_for(ino) {
+                cluster.io.arm(cluster.io.now, Timer::Call(call));
+            }
+        }
+
         if result.is_ok() && self.data.writeback.must_become_clean(cluster, ino) {
             self.start_commit(cluster, ino, CommitScope::All);
             self.continue_return(cluster, ino);

@@ -11,7 +11,7 @@ use dfs_proto::wire::namespace::{AllocateMode, Op, OpReply, Query, QueryReply};
 use super::compaction::planner::CompactionPlanner;
 use super::refusals::{Decision, Purpose, Refusal, Stall};
 use crate::interface::{Call, Reply};
-use crate::requests::RETRIES_MAX;
+use crate::io::Io;
 
 /// A range operation in progress.
 #[derive(Debug)]
@@ -24,8 +24,10 @@ pub(crate) struct RangeWork {
     inline: u64,
     /// The target file's attributes from the last reply.
     attributes: Option<Attributes>,
-    /// Consecutive refusals that count toward the retry limit.
-    pub(crate) retries: u32,
+    /// The refusals of the next request.
+    pub(crate) stall: Stall,
+    /// Whether the last compaction that this call waited for ran out of space.
+    no_space_to_compact: bool,
 }
 
 /// The next step of a range operation.
@@ -52,7 +54,14 @@ impl RangeWork {
             }
             _ => true,
         };
-        let work = RangeWork { call, done: 0, inline: 0, attributes: None, retries: 0 };
+        let work = RangeWork {
+            call,
+            done: 0,
+            inline: 0,
+            attributes: None,
+            stall: Stall::default(),
+            no_space_to_compact: false,
+        };
         if is_valid { Ok(work) } else { Err(Status::FileTooLarge) }
     }
 
@@ -138,7 +147,7 @@ impl RangeWork {
                 self.done += done;
                 self.inline += inline;
                 self.attributes = Some(attributes);
-                self.retries = 0;
+                self.stall = Stall::default();
                 match self.reply() {
                     // An allocation must make progress with each request. Only a copy may end
                     // early, at the end of its source.
@@ -165,29 +174,40 @@ impl RangeWork {
         }
     }
 
-    /// Like [`RangeWork::on_refused`], for a temporary refusal before the call's deadline. The
-    /// request is retried even if it has reached the retry limit.
-    pub(crate) fn on_delayed(&mut self, status: Status) -> RangeStep {
-        self.retries = self.retries.min(RETRIES_MAX - 1);
-        self.on_refused(status)
-    }
-
-    /// Called when the request was refused, or when a compaction that it needed has failed.
-    pub(crate) fn on_refused(&mut self, status: Status) -> RangeStep {
-        self.retries += 1;
-        let Some((ino, offset)) = self.changed() else { return RangeStep::Done(Err(status)) };
+    /// Called when the request was refused.
+    pub(crate) fn on_refused(
+        &mut self,
+        io: &Io,
+        status: Status,
+        planner: &mut CompactionPlanner,
+    ) -> RangeStep {
+        // Space may be short only because of what this client has overwritten.
+        let frees_own = status == Status::NoSpace && planner.overwrites.reclaim();
         let refusal = match status {
+            Status::Busy if self.no_space_to_compact => Refusal::NoSpaceToCompact,
             Status::Busy => Refusal::Busy,
             Status::FreeingSpace => Refusal::FreeingSpace,
+            _ if frees_own => Refusal::FreeingSpace,
             _ => Refusal::Final(status),
         };
 
-        let stall = Stall { refusals: self.retries, has_time: false };
-        match stall.decide(ino, Purpose::Application, refusal) {
+        let Some((ino, offset)) = self.changed() else { return RangeStep::Done(Err(status)) };
+        match self.stall.on_refused(io, ino, Purpose::Application, refusal) {
             // Without uploads, a compaction is the only remedy.
             Decision::Retry(_) => RangeStep::Compact(ino, offset / limits::SLOT_BYTES),
             Decision::Wait => RangeStep::Retry,
             Decision::Fail(status) => RangeStep::Done(self.give_up(status)),
+        }
+    }
+
+    /// Handles the result of the compaction that a refused request was waiting for.
+    pub(crate) fn on_compacted(&mut self, result: Result<(), Status>) -> RangeStep {
+        self.no_space_to_compact = result == Err(Status::FreeingSpace);
+        match result {
+            Err(status @ (Status::NoSpace | Status::Damaged)) => {
+                RangeStep::Done(self.give_up(status))
+            }
+            _ => RangeStep::Retry,
         }
     }
 

@@ -3,11 +3,19 @@
 //! Each caller classifies its refusal once, and [`decide`] does the rest. The test below has the
 //! whole table. Requests and uploads that get no answer never come here before `op_timeout` is
 //! over: [`crate::requests`] and [`crate::chunks`] repeat them.
+//!
+//! An application's call continues for `op_timeout` without progress, however many attempts that
+//! takes. A lack of space is an answer, though, so it waits only for the shorter [`space_timeout`].
+
+use std::time::Duration;
 
 use dfs_proto::status::Status;
+use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
+use crate::io::Io;
 use crate::requests::RETRIES_MAX;
+use crate::shortage::space_timeout;
 
 /// Who gets the error if the change fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,35 +77,74 @@ pub(crate) enum Decision {
     Fail(Status),
 }
 
-/// How a call has fared since its last progress.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Stall {
-    pub(crate) refusals: u32,
-    pub(crate) has_time: bool,
-}
-
-impl Stall {
-    /// Decides, and logs the decision.
-    pub(crate) fn decide(self, ino: InodeId, purpose: Purpose, refusal: Refusal) -> Decision {
-        let decision = decide(purpose, refusal, self);
-        tracing::debug!(%ino, ?purpose, ?refusal, stall = ?self, ?decision, "change refused");
-        decision
+impl Refusal {
+    fn is_for_space(self) -> bool {
+        matches!(self, Self::FreeingSpace | Self::Granted | Self::NodesFull)
     }
 }
 
-fn decide(purpose: Purpose, refusal: Refusal, stall: Stall) -> Decision {
+/// How a call has fared since its last progress. Progress resets it to the default.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stall {
+    pub(crate) refusals: u32,
+    waited: Duration,
+    waited_for_space: Duration,
+    last: Option<(Time, Refusal)>,
+}
+
+impl Stall {
+    /// For a call that inherits the time that others have waited for space.
+    pub(crate) fn after_shortage(waited_for_space: Duration) -> Self {
+        Stall { waited_for_space, ..Stall::default() }
+    }
+
+    /// Counts a refusal, and logs and returns the decision.
+    pub(crate) fn on_refused(
+        &mut self,
+        io: &Io,
+        ino: InodeId,
+        purpose: Purpose,
+        refusal: Refusal,
+    ) -> Decision {
+        self.count(io.now, refusal, io.config.op_timeout);
+        let decision = decide(purpose, refusal, *self, io.config.op_timeout);
+        let Stall { refusals, waited, .. } = *self;
+        tracing::debug!(%ino, ?purpose, ?refusal, refusals, ?waited, ?decision, "change refused");
+        decision
+    }
+
+    fn count(&mut self, now: Time, refusal: Refusal, op_timeout: Duration) {
+        // The clients that have the grants are making progress, or else their grants expire.
+        if refusal == Refusal::GrantsTaken {
+            *self = Stall::default();
+        }
+
+        self.refusals += 1;
+        let Some((at, previous)) = self.last.replace((now, refusal)) else { return };
+        // One attempt can span an outage, a slow upload or a pause of this process. That says
+        // nothing about the refusal, so it uses up only a share of the time.
+        let share_of = |timeout: Duration| now.since(at).min(timeout / RETRIES_MAX);
+        self.waited += share_of(op_timeout);
+        if previous.is_for_space() {
+            self.waited_for_space += share_of(space_timeout(op_timeout));
+        }
+    }
+}
+
+fn decide(purpose: Purpose, refusal: Refusal, stall: Stall, op_timeout: Duration) -> Decision {
     use Decision::{Fail, Retry, Wait};
 
     let has_retries = stall.refusals <= RETRIES_MAX;
     let may_continue = match (purpose, refusal) {
-        (_, Refusal::GrantsTaken) => true,
-        (_, Refusal::NodesFull) => stall.has_time,
+        // Each attempt uploads a whole slot to a full cluster.
+        (Purpose::Application, Refusal::NoSpaceToCompact) => has_retries,
+        (Purpose::Application, _) if refusal.is_for_space() => {
+            stall.waited_for_space < space_timeout(op_timeout)
+        }
+        (Purpose::Application, _) => stall.waited < op_timeout,
+        (Purpose::Writeback, _) => has_retries,
         (Purpose::Compaction, Refusal::Granted | Refusal::MissingReplicas) => has_retries,
         (Purpose::Compaction, _) => false,
-        (Purpose::Application, Refusal::Busy | Refusal::FreeingSpace) => {
-            stall.has_time || has_retries
-        }
-        _ => has_retries,
     };
 
     // Applications never see `FreeingSpace`, but a call that waits for a compaction must.
@@ -111,7 +158,7 @@ fn decide(purpose: Purpose, refusal: Refusal, stall: Stall) -> Decision {
         Refusal::InlineFull { is_freeing: true } if is_early => (Wait, not_freed),
         Refusal::InlineFull { is_freeing: true } => (Retry(Remedy::UseChunks), not_freed),
         Refusal::InlineFull { is_freeing: false } => (Retry(Remedy::UseChunks), Status::NoSpace),
-        Refusal::Granted => (Retry(Remedy::UseGrant), Status::MissingReceipts),
+        Refusal::Granted => (Retry(Remedy::UseGrant), not_freed),
         Refusal::GrantsTaken | Refusal::NodesFull => (Wait, Status::NoSpace),
         Refusal::MissingReplicas => (Retry(Remedy::AddReplicas), Status::MissingReceipts),
         Refusal::AbandonedUploads => (Retry(Remedy::UploadAgain), Status::Conflict),
@@ -119,4 +166,81 @@ fn decide(purpose: Purpose, refusal: Refusal, stall: Stall) -> Decision {
         Refusal::Final(status) => return Fail(status),
     };
     if may_continue { next } else { Fail(error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Purpose::{Application, Compaction, Writeback};
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const OP_TIMEOUT: Duration = Duration::from_secs(120);
+
+    /// Repeats a refusal every second. Returns the last decision before the failure, the number of
+    /// seconds until the failure, and its error.
+    fn run(
+        purpose: Purpose,
+        refusal: Refusal,
+        op_timeout: Duration,
+    ) -> Option<(Option<Decision>, u32, Status)> {
+        let mut stall = Stall::default();
+        let mut last = None;
+        for seconds in 0..1000 {
+            stall.count(Time(0) + seconds * SECOND, refusal, op_timeout);
+            match decide(purpose, refusal, stall, op_timeout) {
+                Decision::Fail(status) => return Some((last, seconds, status)),
+                decision => last = Some(decision),
+            }
+        }
+        None
+    }
+
+    #[test]
+    fn decision_by_purpose_refusal_and_time() {
+        use Decision::{Retry, Wait};
+        use Refusal::*;
+        use Remedy::*;
+        // The seconds until an application's call, a writeback and a compaction fail. The error is
+        // a compaction's.
+        let table = [
+            (Busy, Retry(Compact), [120, 6, 0], Status::Busy),
+            (MissingReplicas, Retry(AddReplicas), [120, 6, 6], Status::MissingReceipts),
+            (AbandonedUploads, Retry(UploadAgain), [120, 6, 0], Status::Conflict),
+            (AheadOfJournal, Retry(AwaitJournal), [120, 6, 0], Status::TooEarly),
+            (InlineFull { is_freeing: false }, Retry(UseChunks), [120, 6, 0], Status::NoSpace),
+            (InlineFull { is_freeing: true }, Retry(UseChunks), [120, 6, 0], Status::FreeingSpace),
+            (FreeingSpace, Wait, [10, 6, 0], Status::FreeingSpace),
+            (Granted, Retry(UseGrant), [10, 6, 6], Status::FreeingSpace),
+            (NodesFull, Wait, [10, 6, 0], Status::NoSpace),
+            (NoSpaceToCompact, Retry(Compact), [6, 6, 0], Status::NoSpace),
+            (Final(Status::QuotaExceeded), Wait, [0, 0, 0], Status::QuotaExceeded),
+        ];
+
+        for (refusal, next, times, error) in table {
+            for (purpose, seconds) in [Application, Writeback, Compaction].into_iter().zip(times) {
+                let is_hidden = error == Status::FreeingSpace && purpose != Compaction;
+                let error = if is_hidden { Status::NoSpace } else { error };
+                let expected = Some(((seconds > 0).then_some(next), seconds, error));
+                assert_eq!(run(purpose, refusal, OP_TIMEOUT), expected, "{purpose:?}, {refusal:?}");
+            }
+        }
+        assert_eq!(run(Application, GrantsTaken, OP_TIMEOUT), None);
+    }
+
+    #[test]
+    fn short_timeout_limits_every_wait() {
+        for refusal in [Refusal::Busy, Refusal::FreeingSpace, Refusal::MissingReplicas] {
+            assert!(matches!(run(Application, refusal, 7 * SECOND), Some((_, 7, _))));
+        }
+    }
+
+    #[test]
+    fn outage_does_not_use_up_the_wait_for_space() {
+        let mut stall = Stall::default();
+        for seconds in [0, 60, 61] {
+            stall.count(Time(0) + seconds * SECOND, Refusal::FreeingSpace, OP_TIMEOUT);
+        }
+
+        assert_eq!(decide(Application, Refusal::FreeingSpace, stall, OP_TIMEOUT), Decision::Wait);
+    }
 }

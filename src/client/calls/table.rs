@@ -14,6 +14,7 @@ use dfs_proto::wire::namespace::{ChunkClaim, Op, QueryReply};
 use super::range::RangeWork;
 use super::read::extents::ExtentMap;
 use super::read::machine::Read;
+use super::refusals::Stall;
 use super::write::held_queue::Group;
 use super::write::machine::{Write, WritePurpose};
 use crate::ids::{CallId, Token};
@@ -119,6 +120,7 @@ impl Changed {
 pub(crate) struct Running {
     /// `None` for internal calls.
     pub(crate) token: Option<Token>,
+    /// For reads, and for calls that wait for others. Changes to data have a [`Stall`] instead.
     pub(crate) deadline: Time,
     pub(crate) changed: Changed,
     pub(crate) work: Work,
@@ -229,6 +231,15 @@ impl CallTable {
     pub(crate) fn write_mut(&mut self, id: CallId) -> Option<&mut Write> {
         match &mut self.running.get_mut(&id)?.work {
             Work::Write(write) => Some(write),
+            _ => None,
+        }
+    }
+
+    /// The refusals of a write or range operation.
+    pub(crate) fn stall_mut(&mut self, id: CallId) -> Option<&mut Stall> {
+        match &mut self.running.get_mut(&id)?.work {
+            Work::Write(write) => Some(&mut write.stall),
+            Work::Range(work) => Some(&mut work.stall),
             _ => None,
         }
     }

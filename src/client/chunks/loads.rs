@@ -230,7 +230,12 @@ impl NodeLoads {
         let usual = slowest.map_or(limit, |(longest, _)| longest * HEDGE_DELAY_FACTOR);
         // TCP may starve one connection for seconds while the others keep a slow link busy.
         let silent_since = sent.max(last_reply);
-        let starved = self.last_reply.since(silent_since).min(io.config.op_timeout / 4);
+        let starved = self.last_reply.since(silent_since).min(hedging_time(io) / 2);
         silent_since + usual.max(HEDGE_DELAY_MIN).min(limit + starved)
     }
+}
+
+/// The time after which a transfer tries every node. A long `op_timeout` must not delay that.
+pub(super) fn hedging_time(io: &Io) -> Duration {
+    (io.config.op_timeout / 2).min(Duration::from_secs(5))
 }

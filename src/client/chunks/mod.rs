@@ -10,7 +10,6 @@ mod fetch;
 mod loads;
 mod local_replicas;
 mod outliers;
-mod shortage;
 mod upload;
 
 use std::ops::RangeInclusive;
@@ -30,7 +29,6 @@ use self::fetch::Fetches;
 pub(crate) use self::fetch::{FetchReply, Fetched};
 use self::loads::NodeLoads;
 use self::local_replicas::LocalReplicas;
-pub(crate) use self::shortage::Shortage;
 use self::upload::Uploads;
 pub(crate) use self::upload::{NewChunk, Uploaded};
 use crate::ids::{CallId, TransferId};

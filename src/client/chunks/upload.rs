@@ -28,18 +28,18 @@ use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkClaim;
 
 use super::compressor::{Compressor, Form};
-use super::loads::{NodeLoads, Sent, TransferKind};
+use super::loads::{NodeLoads, Sent, TransferKind, hedging_time};
 use super::local_replicas::LocalReplicas;
-use super::shortage::Shortage;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
+use crate::shortage::space_timeout;
 
 /// Number of recently uploaded hashes to remember. For a repeated chunk the client first sends only
 /// the hash, because the nodes should already have the data.
 const RECENT_MAX: usize = 4096;
-/// Limits hedging to this many requests in flight per replica, during the first half of the
-/// operation timeout. On a slow network all nodes look unresponsive, and sending the chunk to every
-/// node would add to the congestion. Requests to dead nodes do not count.
+/// Limits hedging to this many requests in flight per replica, during the [`hedging_time`]. On a
+/// slow network all nodes look unresponsive, and sending the chunk to every node would add to the
+/// congestion. Requests to dead nodes do not count.
 const REQUESTS_PER_REPLICA_MAX: usize = 2;
 /// The window shrinks while uploads take this much longer than a round trip. On a slow link, TCP
 /// would otherwise starve some connections, and later chunks cannot be committed before theirs.
@@ -157,10 +157,9 @@ pub(super) struct Uploads {
     progress_at: Time,
     /// The number of storage nodes in the last map.
     storage_nodes: usize,
-    /// Until this time, a node that just dropped out of the map may only be stalled, so running out
-    /// of space is not final.
-    outage_until: Time,
-    shortage: Shortage,
+    /// When a node last dropped out of the map. It may only be stalled, so running out of space
+    /// soon afterwards is not final.
+    node_lost_at: Option<Time>,
     placement: PlacementTable,
     pub(super) local: LocalReplicas,
     recent: RecentHashes,
@@ -356,9 +355,10 @@ impl Uploads {
         let may_ask_leader = !upload.is_granted && map.level.0 >= REWRITES_SINCE;
         let needed = upload.replicas.needed(map);
         let required = upload.replicas.required(map);
+        let after_node_loss = |wait| self.node_lost_at.map_or(Time(0), |at| at + wait);
         if needed == 0 {
             // No node accepts new chunks.
-            let until = self.outage_until.min(upload.deadline);
+            let until = after_node_loss(io.config.op_timeout).min(upload.deadline);
             if io.now < until {
                 return io.arm(until, Timer::Upload(id));
             }
@@ -372,7 +372,7 @@ impl Uploads {
         // Requests to unresponsive nodes do not count, so they get hedged.
         let progressing = loads.count_progressing(io, upload.attempts());
         let mut missing = needed.saturating_sub(valid + progressing);
-        if io.now < upload.started_at + io.config.op_timeout / 2 {
+        if io.now < upload.started_at + hedging_time(io) {
             let in_progress =
                 upload.pending.values().filter(|attempt| map.is_live(attempt.sent.node));
             let limit = needed * REQUESTS_PER_REPLICA_MAX;
@@ -431,10 +431,11 @@ impl Uploads {
             // Deleted files count as free shortly before their chunks are removed, so fail with
             // `NoSpace` only if the nodes stay full for a while. Wait longer during an outage, but
             // fail before the deadline turns the error into a timeout.
-            let latest = upload.deadline.min(upload.started_at + io.config.op_timeout);
-            let outage_until = self.outage_until.min(latest - io.config.timing.attempt);
+            let wait = space_timeout(io.config.op_timeout);
+            let latest = upload.deadline.min(upload.started_at + wait);
+            let outage_until = after_node_loss(wait).min(latest - io.config.timing.attempt);
             let full_since = match is_full && upload.is_granted {
-                true => self.shortage.on_refused(io.now),
+                true => io.shortage.on_upload_refused(io.now),
                 false => upload.started_at,
             };
             let full_until = outage_until.max(full_since + limits::FULL_WAIT_MAX);
@@ -459,7 +460,7 @@ impl Uploads {
         self.local.on_map(io, loads);
         let count = io.map.as_ref().map_or(0, |map| map.storage_nodes().count());
         if count < std::mem::replace(&mut self.storage_nodes, count) {
-            self.outage_until = io.op_deadline();
+            self.node_lost_at = Some(io.now);
         }
         self.advance_all(io, loads);
     }
@@ -509,7 +510,7 @@ impl Uploads {
                 false => self.window_cut.saturating_sub(upload.window_bytes()),
             };
             self.window_cut = cut.min(limits::CLIENT_UPLOAD_BYTES_MAX - WINDOW_BYTES_MIN);
-            self.shortage.end();
+            io.shortage.on_chunk_stored();
         }
         // Repeating the local node names it; see `split_receipts`.
         let local = upload.local.filter(|node| upload.receipts.contains(node));
@@ -527,6 +528,9 @@ impl Uploads {
             Outcome::NeedsGrant => (Err(Status::NoSpace), Some(claim)),
             Outcome::Failed(status) => (Err(status), None),
         };
+        if matches!(result, Err(Status::NoSpace)) {
+            io.shortage.on_nodes_full(io.now);
+        }
         self.finished.push_back(Uploaded { call, hash, result, incomplete });
     }
 

@@ -314,7 +314,7 @@ fn calls_do_not_time_out_while_journal_progresses() {
         .collect();
     world.settle(1);
     // With full nodes, all data goes into the journal, however slow that is.
-    world.core.calls.data.planner.on_no_space(world.now);
+    world.core.cluster.io.shortage.on_nodes_full(world.now);
     for (n, ino) in (0..).zip(&files) {
         put(&mut world, *ino, random_bytes(15_000, n));
     }

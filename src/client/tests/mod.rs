@@ -38,6 +38,7 @@ mod journal;
 mod locks;
 mod metadata;
 mod mmap;
+mod refusals;
 mod writeback;
 mod zones;
 

@@ -288,7 +288,8 @@ impl Writeback {
     /// need.
     pub(crate) fn reserve(&mut self, cluster: &mut Cluster, charge: u64) -> ReserveOutcome {
         let needed = self.charge(cluster) + charge;
-        let (outcome, request) = self.reservation.reserve(cluster.now(), needed);
+        let (outcome, request) =
+            self.reservation.reserve(cluster.now(), &cluster.io.shortage, needed);
         cluster.reserve(request);
         outcome
     }
@@ -326,14 +327,9 @@ impl Writeback {
         reservation.inherited = reservation::mapped_charge(bytes);
     }
 
-    /// Whether the cluster was short of space a moment ago.
-    pub(crate) fn is_short(&self, now: Time) -> bool {
-        self.reservation.is_short(now)
-    }
-
     /// Whether the next write has a reservation, or may get one.
-    pub(crate) fn may_have_space(&self, now: Time) -> bool {
-        !self.is_short(now) || self.reservation.inherited > 0
+    pub(crate) fn may_have_space(&self, cluster: &Cluster) -> bool {
+        !cluster.io.shortage.limits_reservations(cluster.now()) || self.reservation.inherited > 0
     }
 
     /// Deducts the `charge` of applied journal entries from the reservation.
@@ -374,7 +370,7 @@ impl Writeback {
             }
             _ => None,
         };
-        self.reservation.on_reply(cluster.now(), granted);
+        self.reservation.on_reply(cluster.now(), &mut cluster.io.shortage, granted);
         std::mem::take(&mut self.awaiting_space)
     }
 
@@ -382,7 +378,7 @@ impl Writeback {
     /// all dirty data and releases the surplus reservation. Committing helps because the data takes
     /// less space than was reserved for it.
     pub(crate) fn on_space_short(&mut self, cluster: &mut Cluster) {
-        if self.reservation.on_short(cluster.now()) {
+        if self.reservation.on_short(cluster.now(), &mut cluster.io.shortage) {
             self.dirty.commit_all_soon(cluster.now());
             cluster.requests.journal.flush_now(cluster.now());
             self.return_space(cluster);
@@ -391,7 +387,8 @@ impl Writeback {
 
     /// Releases surplus reserved space if the cluster is short of it.
     pub(crate) fn return_space(&mut self, cluster: &mut Cluster) {
-        let request = self.reservation.shrink(cluster.now(), self.charge(cluster));
+        let request =
+            self.reservation.shrink(cluster.now(), &cluster.io.shortage, self.charge(cluster));
         cluster.reserve(request);
     }
 
@@ -437,8 +434,12 @@ impl Writeback {
     /// The files to commit before a write-through to `ino`, each with the number of its newest
     /// write. Normally only `ino` is committed. While the cluster is short of space, all dirty
     /// files are.
-    pub(crate) fn files_before_write(&self, now: Time, ino: InodeId) -> BTreeMap<InodeId, u64> {
-        if self.reservation.is_short(now) {
+    pub(crate) fn files_before_write(
+        &self,
+        cluster: &Cluster,
+        ino: InodeId,
+    ) -> BTreeMap<InodeId, u64> {
+        if cluster.io.shortage.limits_reservations(cluster.now()) {
             return self.dirty.newest_writes();
         }
         self.dirty.newest_write(ino).map(|last| (ino, last)).into_iter().collect()
@@ -512,7 +513,7 @@ impl Writeback {
                 // These slots could not join the commit, and have to wait for it.
                 && !self.has_whole_slots(ino)
                 && !self.dirty.is_half_full()
-                && !self.reservation.is_short(now)
+                && !cluster.io.shortage.limits_reservations(now)
                 && !self.must_become_clean(cluster, ino)
         })
     }

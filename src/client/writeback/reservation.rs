@@ -20,6 +20,7 @@ use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::time::Time;
 
 use crate::ids::CallId;
+use crate::shortage::Shortage;
 
 /// Maximum space reserved beyond what the buffered writes need.
 const SURPLUS_MAX: u64 = 64 << 20;
@@ -62,8 +63,6 @@ pub(super) struct Reservation {
     requested: Option<(u64, u64)>,
     /// The surplus included in the last request.
     surplus: u64,
-    /// No larger reservation is requested until then.
-    paused_until: Time,
     /// When the reservation was last used.
     last_used: Time,
     /// Bytes of mapped data that the reservation covers.
@@ -85,10 +84,15 @@ impl Reservation {
 
     /// Checks whether `needed` bytes in total are reserved. Also returns the reservation to
     /// request, if any.
-    pub(super) fn reserve(&mut self, now: Time, needed: u64) -> (ReserveOutcome, Option<u64>) {
+    pub(super) fn reserve(
+        &mut self,
+        now: Time,
+        shortage: &Shortage,
+        needed: u64,
+    ) -> (ReserveOutcome, Option<u64>) {
         let short = needed + self.surplus / 2 > self.reserved_min;
         let mut request = None;
-        if short && self.requested.is_none() && now >= self.paused_until {
+        if short && self.requested.is_none() && !shortage.limits_reservations(now) {
             // Less than half of the last surplus is left: ask for twice as much.
             self.surplus = (self.surplus * 2).clamp(limits::RESERVE_SURPLUS_MIN, SURPLUS_MAX);
             request = self.request(needed + self.surplus);
@@ -119,7 +123,7 @@ impl Reservation {
 
     /// Called when the request has finished. `granted` is the reservation, or `None` if the request
     /// failed.
-    pub(super) fn on_reply(&mut self, now: Time, granted: Option<u64>) {
+    pub(super) fn on_reply(&mut self, now: Time, shortage: &mut Shortage, granted: Option<u64>) {
         let Some((requested, committed)) = self.requested.take() else { return };
         // The cluster may have applied concurrent commits before or after the request. Assume the
         // worse case: they came after it and used part of the new reservation.
@@ -130,12 +134,12 @@ impl Reservation {
         };
         self.reserved_max = granted.unwrap_or(self.reserved_max.max(requested));
         if granted.is_none_or(|bytes| bytes < requested) {
-            self.pause(now);
+            self.pause(now, shortage);
         }
     }
 
-    fn pause(&mut self, now: Time) {
-        self.paused_until = now + limits::RESERVE_PAUSE;
+    fn pause(&mut self, now: Time, shortage: &mut Shortage) {
+        shortage.on_reservation_cut(now);
         self.surplus = 0;
     }
 
@@ -153,24 +157,22 @@ impl Reservation {
         self.reserved_min = self.reserved_min.saturating_sub(bytes);
     }
 
-    /// Whether the cluster was short of space a moment ago.
-    pub(super) fn is_short(&self, now: Time) -> bool {
-        now < self.paused_until
-    }
-
     /// Called when another client is about to get `NoSpace`. Returns whether this client has
     /// reserved space that it could return.
-    pub(super) fn on_short(&mut self, now: Time) -> bool {
+    pub(super) fn on_short(&mut self, now: Time, shortage: &mut Shortage) -> bool {
         if self.reserved_max > 0 {
-            self.pause(now);
+            self.pause(now, shortage);
         }
         self.reserved_max > 0
     }
 
     /// Shrinks the reservation to `needed` if the cluster is short of space.
-    pub(super) fn shrink(&mut self, now: Time, needed: u64) -> Option<u64> {
+    pub(super) fn shrink(&mut self, now: Time, shortage: &Shortage, needed: u64) -> Option<u64> {
         let needed = needed + if self.is_mapped { ROUNDING_BYTES } else { 0 };
-        if !self.is_short(now) || self.requested.is_some() || self.reserved_max <= needed {
+        if !shortage.limits_reservations(now)
+            || self.requested.is_some()
+            || self.reserved_max <= needed
+        {
             return None;
         }
         // Never raise the lower bound here. Commits may have left less than `needed` reserved, and
@@ -216,61 +218,70 @@ mod tests {
     /// The client cannot tell whether a concurrent commit was deducted before or after the grant.
     #[test]
     fn uncertain_space_is_confirmed_before_refusing() {
+        let shortage = &mut Shortage::default();
         let mut reservation = Reservation { is_mapped: true, ..Reservation::default() };
-        reservation.reserve(NOW, 100);
+        reservation.reserve(NOW, shortage, 100);
         reservation.on_committed(20);
-        reservation.on_reply(NOW, Some(90));
-        assert_eq!(reservation.reserve(NOW, 80), (ReserveOutcome::Requested, Some(80)));
-        reservation.on_reply(NOW, Some(80));
-        assert_eq!(reservation.reserve(NOW, 80), (ReserveOutcome::Reserved, None));
-        assert_eq!(reservation.reserve(NOW, 81), (ReserveOutcome::Refused, None));
+        reservation.on_reply(NOW, shortage, Some(90));
+        assert_eq!(reservation.reserve(NOW, shortage, 80), (ReserveOutcome::Requested, Some(80)));
+        reservation.on_reply(NOW, shortage, Some(80));
+        assert_eq!(reservation.reserve(NOW, shortage, 80), (ReserveOutcome::Reserved, None));
+        assert_eq!(reservation.reserve(NOW, shortage, 81), (ReserveOutcome::Refused, None));
         reservation.on_failed(50);
-        assert_eq!(reservation.reserve(NOW, 80), (ReserveOutcome::Requested, Some(80)));
+        assert_eq!(reservation.reserve(NOW, shortage, 80), (ReserveOutcome::Requested, Some(80)));
     }
 
     /// Commits have used most of the reservation, and a full cluster will not top it up.
     #[test]
     fn shrink_request_does_not_count_as_granted() {
+        let shortage = &mut Shortage::default();
         let mut reservation = Reservation { is_mapped: true, ..Reservation::default() };
-        reservation.reserve(NOW, 500_000);
-        reservation.on_reply(NOW, Some(500_000));
+        reservation.reserve(NOW, shortage, 500_000);
+        reservation.on_reply(NOW, shortage, Some(500_000));
         reservation.on_committed(499_000);
-        assert!(reservation.shrink(NOW, 2000).is_some());
-        assert_eq!(reservation.reserve(NOW, 1001).0, ReserveOutcome::Requested);
+        assert!(reservation.shrink(NOW, shortage, 2000).is_some());
+        assert_eq!(reservation.reserve(NOW, shortage, 1001).0, ReserveOutcome::Requested);
     }
 
     #[test]
     fn reservation_grows_and_is_released() {
+        let shortage = &mut Shortage::default();
         let mut reservation = Reservation::default();
         let first = limits::RESERVE_SURPLUS_MIN;
-        assert_eq!(reservation.reserve(NOW, 10), (ReserveOutcome::Requested, Some(first + 10)));
         assert_eq!(
-            reservation.reserve(NOW, 20),
+            reservation.reserve(NOW, shortage, 10),
+            (ReserveOutcome::Requested, Some(first + 10))
+        );
+        assert_eq!(
+            reservation.reserve(NOW, shortage, 20),
             (ReserveOutcome::Requested, None),
             "one request at a time"
         );
         reservation.on_committed(5);
-        reservation.on_reply(NOW, Some(first + 10));
-        assert_eq!(reservation.reserve(NOW, first / 2), (ReserveOutcome::Reserved, None));
+        reservation.on_reply(NOW, shortage, Some(first + 10));
+        assert_eq!(reservation.reserve(NOW, shortage, first / 2), (ReserveOutcome::Reserved, None));
         assert_eq!(
-            reservation.reserve(NOW, first),
+            reservation.reserve(NOW, shortage, first),
             (ReserveOutcome::Reserved, Some(first + 2 * first))
         );
-        reservation.on_reply(NOW, Some(first));
+        reservation.on_reply(NOW, shortage, Some(first));
         assert_eq!(
-            reservation.reserve(NOW, first + 1),
+            reservation.reserve(NOW, shortage, first + 1),
             (ReserveOutcome::Refused, None),
             "a partial grant pauses further requests"
         );
         let later = NOW + limits::RESERVE_PAUSE;
         assert_eq!(
-            reservation.reserve(later, first + 1),
+            reservation.reserve(later, shortage, first + 1),
             (ReserveOutcome::Requested, Some(2 * first + 1))
         );
-        reservation.on_reply(later, None);
-        assert_eq!(reservation.shrink(later, 7), Some(7));
-        reservation.on_reply(later, Some(7));
-        assert_eq!((reservation.shrink(later, 7), reservation.on_idle(later)), (None, None));
+        reservation.on_reply(later, shortage, None);
+        assert_eq!(reservation.shrink(later, shortage, 7), Some(7));
+        reservation.on_reply(later, shortage, Some(7));
+        assert_eq!(
+            (reservation.shrink(later, shortage, 7), reservation.on_idle(later)),
+            (None, None)
+        );
         assert_eq!(reservation.on_idle(later + IDLE_MAX), Some(0));
     }
 }

@@ -70,8 +70,6 @@ const RUNNING_AT_END_MAX: usize = 16;
 /// After the cluster runs out of inline space, all but the smallest writes use chunks for this
 /// long.
 const INLINE_FULL_PAUSE: Duration = Duration::from_secs(5);
-/// After nodes run out of chunk space, the leader's compaction hints are ignored for this long.
-const CHUNKS_FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// A batch of small files also takes those that are due this much later than its first.
 const BATCH_WINDOW: Duration = Duration::from_secs(1);
@@ -139,9 +137,8 @@ pub(crate) struct CompactionPlanner {
     last_idle_start: Time,
     /// Until when all but the smallest writes use chunks.
     inline_paused_until: Time,
-    /// Until when the leader's hints are ignored, because nodes are full or this client is
-    /// read-only.
-    hints_ignored_until: Time,
+    /// Whether the cluster has refused a compaction because of this client's key.
+    has_read_only_key: bool,
 }
 
 impl CompactionPlanner {
@@ -273,7 +270,9 @@ impl CompactionPlanner {
     /// Handles the leader's hint to compact `slots`. The delay lets the client that wrote a slot
     /// compact it first. Reads bring the same hint again, so it never moves a scheduled time.
     pub(crate) fn on_hint(&mut self, io: &mut Io, ino: InodeId, slots: &[u64]) {
-        if io.now < self.hints_ignored_until || io.environment.is_read_only {
+        // In a full cluster, these compactions would compete with buffered writes for freed space.
+        let is_read_only = self.has_read_only_key || io.environment.is_read_only;
+        if is_read_only || io.shortage.are_nodes_full(io.now) {
             return; // The next layout reply repeats the hint.
         }
         for key in slots.iter().map(|slot| (ino, *slot)) {
@@ -315,7 +314,7 @@ impl CompactionPlanner {
         if result == Err(Status::RoleTooLow) {
             self.scheduled.clear();
             self.scheduled_by_time.clear();
-            self.hints_ignored_until = Time::NEVER;
+            self.has_read_only_key = true;
         }
     }
 
@@ -354,17 +353,6 @@ impl CompactionPlanner {
     /// Like [`Self::pause_inlining`], for the rest of a session that is too short to compact.
     pub(crate) fn stop_inlining(&mut self) {
         self.inline_paused_until = Time::NEVER;
-    }
-
-    /// Called when nodes have no space for a chunk. Hints are ignored for a while, because their
-    /// compactions would compete with buffered writes for freed space.
-    pub(crate) fn on_no_space(&mut self, now: Time) {
-        self.hints_ignored_until = now + CHUNKS_FULL_PAUSE;
-    }
-
-    /// Whether nodes have recently had no space for a chunk.
-    pub(crate) fn are_nodes_full(&self, now: Time) -> bool {
-        now < self.hints_ignored_until
     }
 
     /// Maximum size of a write that is sent inline in its commit.
@@ -757,18 +745,13 @@ mod tests {
     #[test]
     fn hints_are_ignored_while_nodes_are_full() {
         let mut planner = CompactionPlanner::default();
-        planner.on_no_space(NOW);
-        hint(&mut planner, 1);
+        let mut io = Io::new(Config::new(Vec::new(), SessionId(1)), NOW, 1);
+        io.shortage.on_nodes_full(NOW);
+        planner.on_hint(&mut io, InodeId(1), &[0]);
         assert!(planner.is_done());
-    }
 
-    /// They may be what frees the space, for example after a truncation.
-    #[test]
-    fn scheduled_compactions_start_while_nodes_are_full() {
-        let mut planner = CompactionPlanner::default();
+        // A writer's own compactions may be what frees the space, for example after a truncation.
         planner.note_written(NOW, InodeId(1), 0, &[patch(0, 4096)], 4096);
-        let idle_at = NOW + IDLE_AFTER;
-        planner.on_no_space(idle_at);
-        assert_eq!(planner.next(idle_at, false), Some((InodeId(1), 0, None)));
+        assert_eq!(planner.next(NOW + IDLE_AFTER, false), Some((InodeId(1), 0, None)));
     }
 }

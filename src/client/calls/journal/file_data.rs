@@ -67,7 +67,7 @@ impl DataPath {
         let replicas = cluster.cache.replicas(ino);
         let is_replicated = cluster.io.map.as_ref().is_some_and(|map| replicas.required(map) > 1);
         is_replicated
-            && !self.planner.are_nodes_full(cluster.now())
+            && !cluster.io.shortage.are_nodes_full(cluster.now())
             && self.writeback.dirty.single_segment(ino, limits::CHUNK_BYTES_MAX).is_some()
     }
 

@@ -9,8 +9,8 @@ use dfs_proto::types::InodeId;
 
 use super::chunk_splits::Splits;
 use crate::calls::write::machine::{Original, REWRITE_SLOTS_MAX};
-use crate::chunks::Shortage;
 use crate::ids::CallId;
+use crate::io::Io;
 
 /// A write that waits for a rewrite. Its call stays in the table meanwhile.
 pub(crate) struct Member {
@@ -44,19 +44,19 @@ pub(crate) struct Rewrite {
 pub(crate) struct Rewrites {
     pub(crate) waiting: VecDeque<Member>,
     pub(crate) running: BTreeMap<InodeId, Rewrite>,
-    shortage: Shortage,
     last_success: Time,
 }
 
 impl Rewrites {
-    pub(crate) fn on_success(&mut self, now: Time) {
-        self.shortage.end();
-        self.last_success = now;
+    pub(crate) fn on_success(&mut self, io: &mut Io) {
+        io.shortage.on_rewritten();
+        self.last_success = io.now;
     }
 
     /// Called when full nodes have refused the file's rewrite. Returns when the shortage began.
-    pub(crate) fn on_nodes_full(&mut self, now: Time, ino: InodeId) -> Time {
-        let mut began = self.shortage.on_refused(now);
+    pub(crate) fn on_nodes_full(&mut self, io: &mut Io, ino: InodeId) -> Time {
+        let now = io.now;
+        let mut began = io.shortage.on_rewrite_refused(now);
         // Waits for the leader's grant can space the refusals so widely that each looks new.
         for member in self.running.get_mut(&ino).into_iter().flat_map(|it| &mut it.members) {
             began = began.min(*member.original.refused_at.get_or_insert(now));

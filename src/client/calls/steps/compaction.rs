@@ -78,22 +78,16 @@ impl DataPath {
         id: CallId,
         result: Result<(), Status>,
     ) -> Finished {
-        match (&mut self.table.get_mut(id)?.work, result) {
-            (Work::Write(write), _) => {
+        match &mut self.table.get_mut(id)?.work {
+            Work::Write(write) => {
                 let step = write.on_compacted(result);
                 self.on_write_step(cluster, id, step)
             }
-            (
-                Work::Range(work),
-                Err(status @ (Status::NoSpace | Status::FreeingSpace | Status::Damaged)),
-            ) => {
-                let step = work.on_refused(status);
+            Work::Range(work) => {
+                let step = work.on_compacted(result);
                 self.on_range_step(cluster, id, step)
             }
-            _ => {
-                self.retry_later(cluster, id);
-                None
-            }
+            _ => None,
         }
     }
 }

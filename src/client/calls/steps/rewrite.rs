@@ -54,7 +54,7 @@ impl DataPath {
             if status == Status::NoSpace
                 && matches!(write.purpose, WritePurpose::WriteThrough { .. })
             {
-                self.space_waits.on_failed(cluster.now(), write.ino);
+                cluster.io.shortage.on_write_failed(cluster.io.now, write.ino);
             }
             return Some((call, Err(status)));
         };
@@ -169,18 +169,17 @@ impl Calls {
         write: &Write,
         result: Result<Reply, Status>,
     ) {
-        let now = cluster.now();
+        let io = &mut cluster.io;
         let rewrites = &mut self.data.rewrites;
         let result = match result {
             Ok(reply) => {
-                rewrites.on_success(now);
+                rewrites.on_success(io);
                 Ok(reply)
             }
             Err(Status::NoSpace) if write.found_nodes_full => {
-                let began = rewrites.on_nodes_full(now, write.ino);
-                let has_time = now < began + cluster.io.config.op_timeout;
-                let stall = Stall { refusals: 1, has_time };
-                match stall.decide(write.ino, Purpose::Application, Refusal::NodesFull) {
+                let began = rewrites.on_nodes_full(io, write.ino);
+                let mut stall = Stall::after_shortage(io.now.since(began));
+                match stall.on_refused(io, write.ino, Purpose::Application, Refusal::NodesFull) {
                     Decision::Fail(status) => Err(Failure::Other(status)),
                     Decision::Wait | Decision::Retry(_) => Err(Failure::NodesFull),
                 }
@@ -256,8 +255,7 @@ impl Calls {
                 true
             }
             Err(Failure::NeedsSmallerScope) => false,
-            Err(Failure::NodesFull) => true,
-            Err(Failure::Other(Status::Conflict | Status::MissingReceipts)) => true,
+            Err(Failure::NodesFull | Failure::Other(Status::Conflict)) => true,
             Err(Failure::Other(Status::NoSpace | Status::QuotaExceeded | Status::Damaged)) => false,
             // The commit may have been applied, so its writes must not be repeated. The file's
             // other writes would time out one after the other.

@@ -102,7 +102,6 @@ impl DataPath {
             WriteAt::End => WriteAt::End,
         };
         let pieces = avoid_padding(plan(at, &rest, self.planner.inline_max(cluster.now())));
-        self.table.get_mut(id)?.deadline = cluster.io.op_deadline();
         let write = self.table.write_mut(id)?;
         if may_rewrite {
             write.reorganize = Reorganize::CompactOrRewrite(original);
@@ -154,8 +153,8 @@ impl DataPath {
         let now = cluster.now();
         let may_inline =
             cluster.requests.inline_budget.allows(now, cluster.requests.journal.inline_bytes)
-                || self.planner.are_nodes_full(now)
-                || self.writeback.is_short(now);
+                || cluster.io.shortage.are_nodes_full(now)
+                || cluster.io.shortage.limits_reservations(now);
         if may_inline { inline_max } else { limits::INLINE_KEPT_BYTES_MAX }
     }
 
@@ -358,18 +357,10 @@ impl DataPath {
             return Some((id, restored.map(|()| Reply::Done)));
         }
         if let Work::StageChunk(staged) = &mut running.work {
-            if let Err(Status::NoSpace) = uploaded.result {
-                self.planner.on_no_space(cluster.now());
-            }
             staged.result = uploaded.result;
             return Some((id, Ok(Reply::Done)));
         }
         let Work::Write(write) = &mut running.work else { return None };
-        match uploaded.result {
-            Ok(_) => running.deadline = cluster.io.op_deadline(),
-            Err(Status::NoSpace) => self.planner.on_no_space(cluster.now()),
-            Err(_) => {}
-        }
         let step = write.on_uploaded(uploaded);
         self.on_write_step(cluster, id, step)
     }
@@ -408,10 +399,8 @@ impl DataPath {
         };
 
         let now = cluster.now();
-        let running = self.table.get_mut(id)?;
-        let Work::Write(write) = &mut running.work else { return None };
-        let Write { ino, purpose, .. } = **write;
-        running.deadline = cluster.io.op_deadline();
+        let write = self.table.write_mut(id)?;
+        let Write { ino, purpose, .. } = *write;
         let part = write.on_committed(replied, &mut cluster.requests.session)?;
         if let Some((offset, attributes)) = &part.written
             && !matches!(write.reorganize, Reorganize::Never)
@@ -419,7 +408,7 @@ impl DataPath {
             let is_delegated = matches!(purpose, WritePurpose::Writeback(_));
             self.planner.note_version(&mut cluster.io, attributes, is_delegated);
             self.planner.note_overwritten(now, attributes, &part.patches);
-            if !is_delegated && self.writeback.is_short(now) {
+            if !is_delegated && cluster.io.shortage.limits_reservations(now) {
                 self.planner.note_borrowed(now, ino, &part.patches);
             }
             self.planner.note_written(now, ino, *offset, &part.patches, attributes.size);
@@ -446,7 +435,8 @@ impl DataPath {
         }
 
         let now = cluster.now();
-        let may_wait = self.space_waits.may_wait(now, ino, || self.table.changes(Some(ino)).len());
+        let may_wait =
+            cluster.io.shortage.may_wait(now, ino, || self.table.changes(Some(ino)).len());
         let is_freeing = match (purpose, status) {
             (WritePurpose::Compaction { .. }, _) => status == Status::FreeingSpace,
             (_, Status::NoSpace | Status::FreeingSpace) if may_wait => {
@@ -456,17 +446,12 @@ impl DataPath {
             }
             _ => false,
         };
-        let space = Space { is_freeing, are_nodes_full: self.planner.are_nodes_full(now) };
+        let space = Space { is_freeing, are_nodes_full: cluster.io.shortage.are_nodes_full(now) };
 
-        let running = self.table.get_mut(id)?;
-        let Work::Write(write) = &mut running.work else { return None };
-        let has_time = now < running.deadline;
-        if status == Status::TooEarly {
-            running.deadline = cluster.io.op_deadline();
-        }
+        let write = self.table.write_mut(id)?;
         let refusal = write.classify(status, space);
         let session = &mut cluster.requests.session;
-        let step = write.on_refused(now, refusal, has_time, &mut self.planner, session);
+        let step = write.on_refused(&cluster.io, refusal, &mut self.planner, session);
 
         // A refused commit did not return the delegation. Clear the flag so that other calls on
         // the file need not wait through the retries.

@@ -22,7 +22,7 @@ use crate::calls::compaction::planner::CompactionPlanner;
 use crate::calls::refusals::{Decision, Purpose, Refusal, Remedy, Stall};
 use crate::chunks::{NewChunk, Uploaded};
 use crate::ids::CallId;
-use crate::requests::RETRIES_MAX;
+use crate::io::Io;
 use crate::requests::session::Session;
 use crate::writeback::CommitOptions;
 
@@ -173,7 +173,8 @@ pub(crate) struct Write {
     pub(crate) hashing: HashQueue,
     parts: VecDeque<WritePart>,
     retry: Retry,
-    pub(crate) retries: u32,
+    /// The refusals of the next commit.
+    pub(crate) stall: Stall,
     pub(crate) reorganize: Reorganize,
     /// Whether an upload has failed for lack of space, even with a grant.
     pub(crate) found_nodes_full: bool,
@@ -183,7 +184,7 @@ pub(crate) struct Write {
     pub(crate) bytes_counted: usize,
     /// Whether a commit returned the write delegation, or may have.
     pub(crate) returned: bool,
-    /// Whether a compaction that this write waited for ran out of space.
+    /// Whether the last compaction that this write waited for ran out of space.
     no_space_to_compact: bool,
     /// Slots to compact before the next attempt, after the one that is being compacted.
     slots_to_compact: Vec<u64>,
@@ -205,7 +206,7 @@ impl Write {
             hashing: HashQueue::default(),
             parts: VecDeque::new(),
             retry: Retry::Commit,
-            retries: 0,
+            stall: Stall::default(),
             reorganize: match purpose {
                 WritePurpose::Rewrite { .. } => Reorganize::Never,
                 _ => Reorganize::Compact,
@@ -297,7 +298,8 @@ impl Write {
     /// that is not retrying, has not failed, and will not return the write delegation.
     pub(crate) fn extensible_options(&mut self) -> Option<&mut CommitOptions> {
         let WritePurpose::Writeback(options) = &mut self.purpose else { return None };
-        (self.retries == 0 && self.failed.is_none() && !options.returns_right).then_some(options)
+        (self.stall.refusals == 0 && self.failed.is_none() && !options.returns_right)
+            .then_some(options)
     }
 
     /// Whether the next commit is a writeback's last so far, and could take more chunks.
@@ -378,7 +380,7 @@ impl Write {
     /// - The commit may return the write delegation. The batch's reply may require a kernel
     ///   invalidation, which must finish before other sessions change the file.
     pub(crate) fn may_follow_batch(&self) -> bool {
-        self.retries == 0
+        self.stall.refusals == 0
             && matches!(self.purpose, WritePurpose::Writeback(options) if !options.returns_right)
     }
 
@@ -386,7 +388,7 @@ impl Write {
     /// space is reclaimed as fast as overwrites add to it.
     pub(crate) fn is_throttled(&mut self, now: Time, planner: &CompactionPlanner) -> bool {
         matches!(self.purpose, WritePurpose::WriteThrough { .. } | WritePurpose::Writeback(_))
-            && self.retries == 0
+            && self.stall.refusals == 0
             && self.is_ready()
             && planner.overwrites.is_behind(self.ino)
             && now < *self.throttled_since.get_or_insert(now) + THROTTLE_MAX
@@ -446,7 +448,7 @@ impl Write {
         for chunk in &part.chunks {
             session.close_upload(chunk.upload_id);
         }
-        (self.retries, self.retry, self.throttled_since) = (0, Retry::Commit, None);
+        (self.stall, self.retry, self.throttled_since) = (Stall::default(), Retry::Commit, None);
         if let Reorganize::CompactOrRewrite(original) = &mut self.reorganize {
             original.committed += part.patches.iter().map(|it| it.length as usize).sum::<usize>();
         }
@@ -509,9 +511,8 @@ impl Write {
     /// Handles a refused or timed-out commit.
     pub(crate) fn on_refused(
         &mut self,
-        now: Time,
+        io: &Io,
         refusal: Refusal,
-        has_time: bool,
         planner: &mut CompactionPlanner,
         session: &mut Session,
     ) -> WriteStep {
@@ -526,20 +527,8 @@ impl Write {
             return WriteStep::Fail(status);
         }
 
-        let purpose = Purpose::from(self.purpose);
-        let has_time = has_time && purpose == Purpose::Application && !self.no_space_to_compact;
-        // Waiting leaves some retries for refusals of other kinds.
-        self.retries = 1 + match refusal {
-            Refusal::GrantsTaken => 0,
-            Refusal::Busy if has_time => self.retries.min(RETRIES_MAX - 1),
-            Refusal::FreeingSpace | Refusal::InlineFull { is_freeing: true } if has_time => {
-                self.retries.min(RETRIES_MAX / 2)
-            }
-            _ => self.retries,
-        };
-        let stall = Stall { refusals: self.retries, has_time };
-        match stall.decide(self.ino, purpose, refusal) {
-            Decision::Retry(remedy) => self.apply(now, remedy, planner, session),
+        match self.stall.on_refused(io, self.ino, self.purpose.into(), refusal) {
+            Decision::Retry(remedy) => self.apply(io.now, remedy, planner, session),
             Decision::Wait => {
                 self.retry = Retry::Commit;
                 WriteStep::Retry
@@ -548,7 +537,7 @@ impl Write {
                 if let WritePurpose::Compaction { slot, .. } = self.purpose
                     && status == Status::Conflict
                 {
-                    planner.on_conflict(now, self.ino, slot);
+                    planner.on_conflict(io.now, self.ino, slot);
                 }
                 WriteStep::Fail(status)
             }
@@ -596,7 +585,7 @@ impl Write {
     /// Handles the result of the compaction that a refused commit was waiting for. The commit fails
     /// too if the compaction ran out of space or could not reduce the extent count enough.
     pub(crate) fn on_compacted(&mut self, result: Result<(), Status>) -> WriteStep {
-        self.no_space_to_compact |= matches!(result, Err(Status::NoSpace | Status::FreeingSpace));
+        self.no_space_to_compact = matches!(result, Err(Status::NoSpace | Status::FreeingSpace));
         // The commit may be in flight again, because any finished upload of this write resends it.
         // In that case, do not fail the write or compact further before the reply arrives.
         let committing = self.is_committing();
@@ -613,7 +602,7 @@ impl Write {
 
     /// Prepares another attempt. Returns the chunks that have to be stored before it.
     pub(crate) fn retry(&mut self, session: &mut Session) -> Vec<NewChunk> {
-        let from_scratch = self.retries > 2 || self.retry == Retry::NewUploads;
+        let from_scratch = self.stall.refusals > 2 || self.retry == Retry::NewUploads;
         let Some(part) = self.parts.front_mut().filter(|_| self.retry != Retry::Commit) else {
             return Vec::new();
         };
@@ -675,6 +664,7 @@ fn inline_to_chunks(part: &mut WritePart, session: &mut Session) -> Vec<NewChunk
 mod tests {
     use super::*;
     use crate::calls::write::patches::plan;
+    use crate::config::Config;
     use crate::metadata::delegations::blank_for_test;
     use dfs_proto::types::{NodeId, SessionId};
     use dfs_proto::wire::namespace::ChunkClaim;
@@ -698,7 +688,8 @@ mod tests {
         session: &mut Session,
     ) -> WriteStep {
         let refusal = write.classify(status, Space::default());
-        write.on_refused(NOW, refusal, true, planner, session)
+        let io = Io::new(Config::new(Vec::new(), SessionId(1)), NOW, 1);
+        write.on_refused(&io, refusal, planner, session)
     }
 
     fn stored(chunk: &NewChunk) -> Uploaded {

@@ -1,7 +1,7 @@
 //! The logic of uploads and commits: write-throughs, writeback, and the results of compactions and
 //! rewrites. Data is cut into [`patches`], passes [`hashing`], and enters the state machine in
 //! [`machine`]; `steps/write.rs` drives it. The folder also owns the queues of commits that wait,
-//! the [`page_merges`] and the [`space_waits`].
+//! and the [`page_merges`].
 //!
 //! It may call the lower layers, [`super::read`] and [`super::compaction`].
 
@@ -10,5 +10,4 @@ pub(super) mod held_queue;
 pub(super) mod machine;
 pub(super) mod page_merges;
 pub(super) mod patches;
-pub(super) mod space_waits;
 pub(crate) mod stream_queue;

@@ -10,10 +10,10 @@
 //! write the runs one by one.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::internal::{WRITE_IF_SINCE, WriteCondition, extents_digest, replaced_range};
-use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{FileKind, InodeId};
@@ -31,6 +31,8 @@ const ATTEMPTS_MAX: u32 = 32;
 /// How often it asks for the delegation of a file that nobody changes. The obstacle is then no
 /// other writer's turn, but something that lasts, such as a quota or a lock.
 const IDLE_REQUESTS_MAX: u32 = 8;
+/// After one merge has waited for a delegation in vain, none does so for this long.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// The committed data of a merge's range, and its layout.
 struct Base {
@@ -108,7 +110,7 @@ impl Merges {
             && cluster.io.config.writeback
             && (has_space || must_buffer);
         if must_buffer && !may_buffer {
-            self.refused_until = cluster.now() + limits::OP_TIMEOUT;
+            self.refused_until = cluster.now() + REFUSAL_PAUSE;
         }
         if must_buffer && !is_delegated {
             if cluster.now() < self.refused_until {

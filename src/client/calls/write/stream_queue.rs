@@ -128,15 +128,12 @@ impl Streams {
         self.find(call).is_some_and(|(_, place)| place > 0)
     }
 
-    /// Returns the piece that has become the first of its queue, if any.
-    pub(crate) fn on_finished(
-        &mut self,
-        call: CallId,
-        outcome: Result<(), Status>,
-    ) -> Option<CallId> {
-        let (index, place) = self.find(call)?;
+    /// Removes a piece. If it has failed, the later ones of its queue must fail too.
+    pub(crate) fn on_finished(&mut self, call: CallId, outcome: Result<(), Status>) {
+        let Some((index, place)) = self.find(call) else { return };
         let queue = &mut self.queues[index];
-        let position = queue.remove(place)?.position;
+        let position = queue.remove(place).expect("it was just found").position;
+
         if let Err(status) = outcome {
             position.with_progress(|progress| progress.failure = Some(status));
             self.failing.extend(queue.drain(place..).map(|later| (later.call, status)));
@@ -144,8 +141,6 @@ impl Streams {
             assert_eq!(place, 0, "pieces are committed in order");
             position.with_progress(|progress| progress.committed += 1);
         }
-        let next = queue.get(place).map(|next| next.call);
         self.queues.retain(|queue| !queue.is_empty());
-        next
     }
 }
