@@ -16,6 +16,8 @@ use super::fixtures::terminal;
 
 const UP: &str = "dfs up --memory 64MiB --hosts";
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Where `job_host.sh` installs the binaries on each host.
+const BINARIES: &str = "/run/bin";
 
 /// Hosts a, b, c, ... on one bridge. The name `z` resolves but is unreachable.
 struct Hosts {
@@ -98,9 +100,7 @@ impl Hosts {
 
     /// Hides the dfs binaries from a host.
     fn hide_binaries(&self, host: usize) {
-        let directory = program("dfs-node").parent().expect("a directory").display().to_string();
-        let line = format!("-t {} -m mount -t tmpfs none {directory}", self.pid(host));
-        run("nsenter", &line);
+        run("nsenter", &format!("-t {} -m mount -t tmpfs none {BINARIES}", self.pid(host)));
     }
 
     /// Removes the faster substitute that `job_host.sh` installs.
@@ -121,8 +121,7 @@ impl Hosts {
     fn command(&self, host: usize, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.args(["-t", &self.pid(host), "-a", "setpriv", "--reuid=2001", "--regid=2001"]);
-        let path = program("dfs").parent().expect("a directory").display().to_string();
-        let path = format!("PATH={}:{path}:/usr/bin:/bin", self.temp.path().display());
+        let path = format!("PATH={}:{BINARIES}:/usr/bin:/bin", self.temp.path().display());
         command.args(["--clear-groups", "env", "-i", "HOME=/tmp/ann", "USER=ann", &path]);
         command.args(["bash", "-c", line]).stdin(Stdio::null());
         command
@@ -172,19 +171,21 @@ fn up_shares_directory_and_down_cleans_up() {
     assert!(stderr.status.success(), "{stderr:?}");
     let stderr = String::from_utf8_lossy(&stderr.stderr).into_owned();
     assert!(stderr.contains("c: copying the binaries"), "{stderr}");
-    // Binaries under a world-writable directory are not trusted, so they are copied again.
-    assert_eq!(stderr.contains("b: copying"), program("dfs").starts_with("/tmp"), "{stderr}");
+    assert!(!stderr.contains("b: copying"), "{stderr}");
+
     for host in 0..3 {
         hosts.ok(host, &format!("echo {host} >/tmp/x/job/{host}"));
         (0..3)
             .for_each(|other| assert_eq!(hosts.ok(other, "cat /tmp/x/job/*").len(), 2 * host + 1));
     }
     assert!(hosts.ok(1, "dfs status").starts_with("Healthy: 3 nodes"));
+
     // Features of the newest protocol level, such as 32-bit inode numbers, are available
     // immediately.
     let number =
         hosts.ok(1, "bash -c 'cd /tmp/x/job; mkdir d; touch d/f; stat -c %i d/f; rm -r d'");
     assert!(number.parse::<u32>().is_ok(), "32-bit programs cannot use inode {number}");
+
     let secret = hosts.ok(1, "cat /tmp/dfs-job-2001-b-*/secret");
     assert!(
         !hosts
@@ -194,12 +195,14 @@ fn up_shares_directory_and_down_cleans_up() {
     assert_eq!(hosts.ok(1, "stat -c %a /tmp/dfs-job-2001-b-*{,/secret}"), "700\n1600");
     let refused = hosts.fails(1, &format!("{UP} b,c /tmp/x/job"), 1);
     assert!(refused.contains("b: /tmp/x/job is already up"), "{refused}");
+
     // `dfs down` cleans up a dead mount whose attributes are still cached, and is idempotent.
     hosts.ok(1, "bash -c 'stat /tmp/x/job >/dev/null; pkill -9 -x dfs-mount; dfs down'");
     hosts.assert_nothing_left();
     hosts.ok(1, "dfs down");
     hosts.ok(0, "dfs down --hosts a,b,c /tmp/x/job");
     hosts.assert_nothing_left();
+
     // With a private `/tmp`, as in a systemd service, `dfs down` cannot see the job's state on its
     // own host. It must then reach that host through ssh too.
     hosts.ok(0, &format!("{UP} a,b /tmp/job"));
@@ -209,6 +212,19 @@ fn up_shares_directory_and_down_cleans_up() {
     down.args(own.get_args().take(3)).args(["unshare", "--mount", "sh", "-c", hide, "sh"]);
     let output = down.args(own.get_args().skip(3)).output().expect("nsenter runs");
     assert!(output.status.success(), "{output:?}");
+    hosts.assert_nothing_left();
+}
+
+#[test]
+fn up_does_not_trust_binaries_below_a_world_writable_directory() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(2);
+    run("nsenter", &format!("-t {} -m chmod 1777 {BINARIES}/..", hosts.pid(0)));
+
+    let output = hosts.ok(0, &format!("{UP} a,b /tmp/job 2>&1"));
+    assert!(output.contains("b: copying the binaries"), "{output}");
+
+    hosts.ok(0, "dfs down");
     hosts.assert_nothing_left();
 }
 

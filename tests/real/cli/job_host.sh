@@ -2,9 +2,9 @@
 # Becomes a host that one reaches only by ssh: the first process of namespaces of its own, with its
 # own /tmp, home and accounts. Started by `tests/real/cli/job.rs` with the name of the host and the
 # directory of the test, which lies in /tmp and which all hosts share. It has the keys, `hosts` and
-# `known_hosts`. Further directories stay in sight if they lie in /tmp, as a clone may.
+# `known_hosts`. The clone and the directory of the binaries follow, and stay visible even in /tmp.
 set -eu
-name=$1 test=$2 own=$2/$1
+name=$1 test=$2 binaries=$4 own=$2/$1
 hostname "$name"
 # Mounts of other tests would live on here.
 findmnt -rn -o TARGET,FSTYPE | while read -r mounted kind; do
@@ -22,6 +22,13 @@ for base in /var/tmp /dev/shm /tmp; do
     mount --rbind "$own$base" "$base"
 done
 mount -t tmpfs -o mode=755,dev none /run
+
+# Whether `dfs up` copies the binaries depends on their path, which must not vary with the clone's.
+install -d -m 755 /run/bin
+for program in dfs dfs-node dfs-mount; do
+    touch "/run/bin/$program"
+    mount --bind "$binaries/$program" "/run/bin/$program"
+done
 
 # An ordinary user, who may open /dev/fuse as on most machines.
 { cat /etc/passwd && echo 'ann:*:2001:2001::/tmp/ann:/bin/bash'; } >/run/passwd
