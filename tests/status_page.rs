@@ -232,6 +232,17 @@ fn page_of_one_node() -> (Cluster, Browser) {
 }
 
 #[test]
+fn shows_free_space_first() {
+    require!(Chromedriver);
+    let (_cluster, browser) = page_of_one_node();
+    browser.wait_for(Duration::from_secs(20), " free of ");
+
+    let text = browser.text();
+    let (top, _) = text.split_once("Throughput").expect("the charts");
+    assert!(top.contains("iB free of "), "{text}");
+}
+
+#[test]
 fn escapes_html_in_names() {
     require!(Chromedriver);
     let (cluster, browser) = page_of_one_node();
