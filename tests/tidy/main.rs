@@ -8,6 +8,7 @@ mod frozen;
 mod imports;
 mod macros;
 mod packaged_manual;
+mod reference;
 
 use std::collections::BTreeSet;
 use std::fs;
