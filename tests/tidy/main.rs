@@ -9,6 +9,7 @@ mod imports;
 mod macros;
 mod packaged_manual;
 mod reference;
+mod releases;
 
 use std::collections::BTreeSet;
 use std::fs;
