@@ -6,6 +6,7 @@ mod copy_differential;
 pub mod fixtures;
 mod fsck;
 mod job;
+mod manual;
 mod mistakes;
 mod options;
 mod paths;
