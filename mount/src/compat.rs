@@ -103,7 +103,7 @@ impl mapped_space::MappedSpace {
 
 #[doc(hidden)]
 impl translate::Translator {
-    /// Records the changes lost with a session, without attributing them to quotas.
+    /// Records the changes lost with a session.
     #[doc(hidden)]
     pub fn on_changes_lost(
         &mut self,
@@ -111,16 +111,13 @@ impl translate::Translator {
         others: &std::collections::BTreeSet<dfs_proto::types::InodeId>,
         is_writable: impl Fn(crate::fs::requests::Handle) -> bool,
     ) {
-        if !files.is_empty() || !others.is_empty() {
-            self.on_data_lost(dfs_proto::status::Status::SessionGone);
-        }
         self.on_inodes_lost(files, others, is_writable);
     }
 
-    /// Makes the next fsync of any directory fail.
+    /// Makes the next fsync of each directory fail.
     #[doc(hidden)]
     pub fn on_data_lost(&mut self, status: dfs_proto::status::Status) {
-        self.on_loss_in(dfs_client::LossScope::Unknown, status);
+        self.losses.errors.mark_all_directories(status);
     }
 
     pub fn write_parts(

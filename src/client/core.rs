@@ -324,6 +324,7 @@ impl Core {
 
     /// Returns the scopes and causes of the [`Event::DataLost`] events since the last call.
     pub fn take_losses(&mut self) -> BTreeMap<LossScope, Status> {
+        self.cluster.lost_inodes.clear();
         std::mem::take(&mut self.cluster.losses)
     }
 

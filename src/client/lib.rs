@@ -80,9 +80,7 @@ pub mod internal {
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
-    pub use crate::unflushed::{
-        files_with_lost_data, has_lost_data, is_unflushed, loss_scope, new_changes,
-    };
+    pub use crate::unflushed::{is_unflushed, new_changes, take_lost_inodes};
     use crate::{Client, Error, Options};
 
     /// Like `Client::connect`, but may take a session that is reserved for mounts and commands.

@@ -1,9 +1,11 @@
-//! Tells a mount what it would lose in a crash, so that it can record that for its successor.
+//! Tells a mount what it has lost, and what it would lose in a crash.
 
+use std::collections::BTreeMap;
+
+use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 
 use crate::core::Core;
-use crate::interface::LossScope;
 
 /// Whether the inode has buffered changes that would be lost with this process.
 pub fn is_unflushed(core: &Core, ino: InodeId) -> bool {
@@ -11,14 +13,15 @@ pub fn is_unflushed(core: &Core, ino: InodeId) -> bool {
         || core.cluster.requests.journal.last_entry_of(ino).is_some()
 }
 
-/// Whether the next `Sync` of the file will report lost data.
-pub fn has_lost_data(core: &Core, ino: InodeId) -> bool {
-    core.calls.data.writeback.has_lost(ino)
-}
-
-/// All files for which [`has_lost_data`] holds.
-pub fn files_with_lost_data(core: &Core) -> impl Iterator<Item = InodeId> {
-    core.calls.data.writeback.lost_files()
+/// Returns the inodes and causes of the `Event::DataLost` events since the last call. The caller
+/// takes over reporting them, so a later `Call::Sync` does not.
+pub fn take_lost_inodes(core: &mut Core) -> BTreeMap<InodeId, Status> {
+    let lost = std::mem::take(&mut core.cluster.lost_inodes);
+    for ino in lost.keys() {
+        core.calls.data.writeback.take_lost(*ino);
+    }
+    core.cluster.losses.clear();
+    lost
 }
 
 /// The inodes of each buffered metadata change since the last call. `seen` starts at 0 in each
@@ -29,9 +32,4 @@ pub fn new_changes<'a>(
 ) -> impl Iterator<Item = &'a [InodeId]> + use<'a> {
     let journal = &core.cluster.requests.journal;
     journal.changes_after(std::mem::replace(seen, journal.newest()))
-}
-
-/// Who would be affected by the loss of a buffered change to these inodes.
-pub fn loss_scope(core: &Core, inos: &[InodeId]) -> LossScope {
-    core.cluster.loss_scope(inos)
 }

@@ -11,12 +11,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::LossScope;
-use dfs_client::internal::{
-    are_open_files_reported, has_lost_data, is_unflushed, loss_scope, new_changes,
-    report_open_files,
-};
+use dfs_client::internal::{are_open_files_reported, is_unflushed, new_changes, report_open_files};
 use dfs_proto::link::LinkAction;
+use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 
@@ -56,21 +53,16 @@ impl Fs {
     pub(crate) fn inherit(&mut self, now: Time, ledger: Ledger, predecessor: Predecessor) -> usize {
         let mut handles = Vec::new();
         let mut unflushed = BTreeSet::new();
-        let mut lost = BTreeSet::new();
         for record in ledger.records() {
+            self.translator.losses.errors.inherit(record);
             match record {
-                Record::Session { .. } => {}
                 Record::Handle(open) => handles.push(open),
-                Record::Loss { scope, is_reported_outside } => {
-                    self.translator.inherit_loss(scope, is_reported_outside)
-                }
-                Record::Unflushed(ino, scope) => {
-                    unflushed.insert(ino);
-                    self.translator.inherit_loss(scope, false);
-                }
-                Record::Lost(ino) => _ = lost.insert(ino),
+                Record::Unflushed(ino) => _ = unflushed.insert(ino),
+                Record::Link(link) => self.translator.losses.parents.insert(link),
+                _ => {}
             }
         }
+
         Self::log_losses(&unflushed);
         self.translator.inherit_handles(&handles);
         for open in &handles {
@@ -79,7 +71,7 @@ impl Fs {
                 self.readers.add(open.ino, open.handle);
             }
         }
-        self.translator.on_inodes_lost(&unflushed, &lost, |handle| {
+        self.translator.on_inodes_lost(&unflushed, &BTreeSet::new(), |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });
         self.kernel_cache.inherit(now, &handles);
@@ -111,12 +103,9 @@ impl Fs {
 
     /// Makes this new file system succeed `old`, whose cluster is gone. Must precede all inputs.
     pub(crate) fn succeed(&mut self, now: Time, old: Fs) {
-        if old.lost_changes().is_some()
-            || !old.core.unflushed_scopes().is_empty()
-            || !old.writebacks.is_empty()
-        {
+        if old.lost_changes().is_some() || old.has_unflushed() {
             tracing::error!("changes that were not synced are lost with the old cluster");
-            self.translator.inherit_loss(LossScope::Unknown, false);
+            self.translator.losses.errors.mark_all_directories(Status::SessionGone);
         }
         self.sessions_lost = old.sessions_lost + 1;
         let is_link = |output: &FsOutput| matches!(output, FsOutput::Link(_));
@@ -242,37 +231,48 @@ impl Fs {
 
     /// Called after each input.
     pub(super) fn update_ledger(&mut self, now: Time) {
-        let Some(mut recorder) = self.recorder.take() else { return };
+        let changed_errors = self.translator.losses.errors.take_changed();
+        let Some(mut recorder) = self.recorder.take() else {
+            return self.translator.losses.relinked.clear();
+        };
         let Recorder { ledger, outdated, touched, journal_seen, next_sweep, .. } = &mut *recorder;
-        let core = &self.core;
-        let changes = new_changes(core, journal_seen);
-        let writes = touched.chunks(1).filter(|file| self.is_unflushed(file[0]));
-        for inos in writes.chain(changes.map(|inos| inos as &[_])) {
-            for &ino in inos {
-                if !matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(..))) {
-                    ledger.insert(Record::Unflushed(ino, loss_scope(core, inos)));
-                }
+
+        let written = touched.drain(..).filter(|ino| self.is_unflushed(*ino));
+        for ino in written.chain(new_changes(&self.core, journal_seen).flatten().copied()) {
+            if ledger.get(Key::Inode(ino)) != Some(Record::Unflushed(ino)) {
+                self.record_links(ledger, ino);
+                ledger.insert(Record::Unflushed(ino));
             }
         }
-        touched.clear();
+        while let Some(ino) = self.translator.losses.relinked.pop() {
+            if self.needs_links(ino) {
+                self.record_links(ledger, ino);
+            }
+        }
+
+        outdated.extend(changed_errors);
         if now >= *next_sweep {
             *next_sweep = now + SWEEP_INTERVAL;
             outdated.extend(self.translator.locking_handles().map(Key::Handle));
-            outdated.extend(self.translator.loss_scopes().map(Key::Loss));
-            let changes = ledger.changes().filter(|record| !matches!(record, Record::Lost(_)));
             // Most of these are still unflushed, and need not be sorted.
-            let changed =
-                changes.filter(|old| self.current_record(old.key(), Some(*old)) != Some(*old));
+            let changed = ledger
+                .changes()
+                .filter(|old| self.current_record(old.key(), Some(*old)) != Some(*old));
             outdated.extend(changed.map(|record| record.key()));
         }
-        // Record the consequences of a loss before its inode is cleared, which sorts last.
+
+        // The process may die after any write. Record the consequences of a loss before its inode
+        // is changed, which sorts later, and remove records last.
         outdated.sort_unstable();
-        for key in outdated.drain(..) {
-            match self.current_record(key, ledger.get(key)) {
-                Some(record) => ledger.insert(record),
-                None => ledger.remove(key),
+        outdated.retain(|key| {
+            let Some(record) = self.current_record(*key, ledger.get(*key)) else { return true };
+            if let Record::Handle(OpenHandle { ino, mode: Some(_), .. }) = record {
+                self.record_links(ledger, ino);
             }
-        }
+            ledger.insert(record);
+            false
+        });
+        outdated.drain(..).for_each(|key| ledger.remove(key));
         self.recorder = Some(recorder);
     }
 
@@ -283,8 +283,8 @@ impl Fs {
         for ino in changed.filter(|ino| is_unflushed(&self.core, *ino)) {
             assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(..))), "{ino}");
         }
-        for scope in self.translator.loss_scopes() {
-            assert!(ledger.get(Key::Loss(scope)).is_some(), "{scope:?}");
+        for key in self.translator.losses.errors.keys() {
+            assert!(ledger.get(key).is_some(), "{key:?}");
         }
         for record in ledger.records() {
             if let Record::Handle(recorded) = record {
@@ -292,6 +292,24 @@ impl Fs {
                 assert_eq!((open.ino, open.is_fenced), (recorded.ino, recorded.is_fenced));
             }
         }
+    }
+
+    /// Whether the inode could lose changes, in this process or through an inherited handle.
+    fn needs_links(&self, ino: InodeId) -> bool {
+        self.is_unflushed(ino) || self.translator.is_inode_open(ino)
+    }
+
+    fn record_links(&self, ledger: &mut Ledger, ino: InodeId) {
+        for link in self.translator.losses.parents.links_of(ino) {
+            ledger.insert(Record::Link(link));
+        }
+    }
+
+    /// Whether the mount would lose anything if it ended now.
+    pub(super) fn has_unflushed(&self) -> bool {
+        self.core.dirty_files().into_iter().any(|ino| self.is_unflushed(ino))
+            || !self.core.unflushed_inodes().is_empty()
+            || !self.writebacks.is_empty()
     }
 
     fn is_unflushed(&self, ino: InodeId) -> bool {
@@ -302,11 +320,13 @@ impl Fs {
         match (key, old) {
             (Key::Session(_), _) => old,
             (Key::Handle(handle), _) => self.describe(handle).map(Record::Handle),
-            (Key::Loss(scope), _) => self.translator.describe_loss(scope),
+            (Key::Link { ino, .. }, _) if !self.needs_links(ino) => None,
+            (Key::Link { ino, .. }, _) => {
+                let links = self.translator.losses.parents.links_of(ino);
+                links.map(Record::Link).find(|record| record.key() == key)
+            }
             (Key::Inode(ino), Some(Record::Unflushed(..))) if self.is_unflushed(ino) => old,
-            (Key::Inode(ino), _) => (has_lost_data(&self.core, ino)
-                || self.translator.has_lost(ino))
-            .then_some(Record::Lost(ino)),
+            _ => self.translator.losses.errors.describe(key),
         }
     }
 

@@ -8,23 +8,36 @@
 
 use std::collections::VecDeque;
 
-use dfs_client::LossScope;
 use dfs_proto::internal::{IdMap, token_bits};
 use dfs_proto::link::SessionToken;
 use dfs_proto::time::Time;
-use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::types::{InodeId, ROOT, SessionId};
 
 use super::requests::{Handle, OpenMode};
 
 /// Divides the page size, so that a kill cannot tear a record that extends the file.
 const RECORD_BYTES: usize = 32;
 
+/// The scope of a loss that may be anywhere.
+const ANYWHERE: u64 = u64::MAX;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Session(SessionId),
     Handle(Handle),
-    Loss(LossScope),
+    History,
+    Loss(u64),
+    /// Any mark but [`Mark::Sync`].
+    Directory(Mark),
     Inode(InodeId),
+    Link {
+        ino: InodeId,
+        directory: InodeId,
+    },
+}
+
+impl Key {
+    pub const UNPLACED: Key = Key::Loss(ANYWHERE);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,14 +50,64 @@ pub(crate) enum Record {
     },
     Handle(OpenHandle),
     /// The inode may have buffered changes.
-    Unflushed(InodeId, LossScope),
-    /// The inode has lost changes, which no fsync has reported.
-    Lost(InodeId),
-    /// A loss that a directory fsync has yet to report; see `translate/losses.rs`.
+    Unflushed(InodeId),
+    /// Where an inode is that has buffered changes or is open for writing.
+    Link(Link),
+    Mark(Mark),
+    /// A loss in an unknown directory. Up to 0.5.0, `scope` could also be the directory of a quota,
+    /// or 0 for none, and an fsync outside that quota could have reported the loss.
     Loss {
-        scope: LossScope,
+        scope: u64,
         is_reported_outside: bool,
     },
+    /// The mount has lost changes at some time. See `translate/pending_errors.rs` for the field.
+    History {
+        evicted_up_to: u64,
+    },
+}
+
+/// Something that remains to be done about a loss; see `translate/losses.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Mark {
+    /// Fail the inode's next fsync.
+    Sync(InodeId),
+    /// Fail the next create or rename in the directory.
+    NewEntry(InodeId),
+    /// Ask the cluster what is above the directory, and mark that. Another mount may have moved it.
+    Ancestors(InodeId),
+}
+
+impl Mark {
+    pub fn key(self) -> Key {
+        match self {
+            // `Record::Unflushed` may replace it, because a crash turns that into this mark.
+            Mark::Sync(ino) => Key::Inode(ino),
+            Mark::NewEntry(_) | Mark::Ancestors(_) => Key::Directory(self),
+        }
+    }
+}
+
+/// A name in a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Entry {
+    pub directory: InodeId,
+    pub name_hash: u64,
+}
+
+impl Entry {
+    /// Uses FNV-1a, because all releases must compute the same hash.
+    pub fn new(directory: InodeId, name: &[u8]) -> Entry {
+        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+        Entry { directory, name_hash: name.iter().fold(0xcbf2_9ce4_8422_2325, step) }
+    }
+}
+
+/// A directory entry with its inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Link {
+    pub ino: InodeId,
+    pub entry: Entry,
+    pub is_directory: bool,
 }
 
 /// A session token without the alignment of 128 bits, which would enlarge every record.
@@ -76,6 +139,8 @@ pub(crate) struct OpenHandle {
     pub has_locked: bool,
     pub holds_lock: bool,
     pub is_fenced: bool,
+    /// Whether its next fsync fails.
+    pub has_error: bool,
 }
 
 /// The records, and the changes that the file still lacks.
@@ -108,10 +173,10 @@ impl Ledger {
         self.records.iter().map(|(_, (_, record))| *record)
     }
 
-    /// The records of losses and inodes, in any order.
+    /// The records of buffered changes and their links, in any order.
     pub fn changes(&self) -> impl Iterator<Item = Record> {
         let records = self.records.values().map(|(_, record)| *record);
-        records.filter(|record| matches!(record.key(), Key::Loss(_) | Key::Inode(_)))
+        records.filter(|record| matches!(record, Record::Unflushed(_) | Record::Link(_)))
     }
 
     pub fn insert(&mut self, record: Record) {
@@ -138,39 +203,51 @@ impl Ledger {
 }
 
 impl Record {
+    pub const UNPLACED: Record = Record::Loss { scope: ANYWHERE, is_reported_outside: false };
+
     pub fn key(&self) -> Key {
         match *self {
             Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),
             Record::Handle(open) => Key::Handle(open.handle),
-            Record::Unflushed(ino, _) | Record::Lost(ino) => Key::Inode(ino),
+            Record::Unflushed(ino) => Key::Inode(ino),
+            Record::Link(Link { ino, entry, .. }) => Key::Link { ino, directory: entry.directory },
+            Record::Mark(mark) => mark.key(),
+            Record::History { .. } => Key::History,
             Record::Loss { scope, .. } => Key::Loss(scope),
         }
     }
 
+    /// Whether a successor that inherits this record has a loss to report for the whole mount.
+    pub fn fails_sync_of_root(&self) -> bool {
+        matches!(self, Record::Unflushed(_) | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT)))
+    }
+
     /// Four little-endian words: the kind, an inode, a handle or scope, and flags. A session has
-    /// its token and time in the last three. Readers skip kinds that they do not know.
+    /// its token and time in the last three, and a link its entry in the last two. Readers skip
+    /// kinds that they do not know.
     fn encode(&self) -> [u8; RECORD_BYTES] {
-        let number = |scope| match scope {
-            LossScope::Quota(InodeId(directory)) => directory,
-            LossScope::NoQuota => 0,
-            _ => u64::MAX,
-        };
         let words = match *self {
             Record::Handle(open) => {
                 let OpenMode { write, read, direct, .. } = open.mode.unwrap_or_default();
                 let OpenHandle { is_directory, is_cached, has_locked, holds_lock, .. } = open;
                 let flags = [is_directory, is_cached, write, read, direct, has_locked, holds_lock];
-                let flags = (0..).zip(flags.into_iter().chain([open.is_fenced]));
+                let flags = (0..).zip(flags.into_iter().chain([open.is_fenced, open.has_error]));
                 [1, open.ino.0, open.handle.0, flags.map(|(bit, set)| u64::from(set) << bit).sum()]
             }
-            Record::Unflushed(ino, scope) => [2, ino.0, number(scope), 0],
-            Record::Lost(ino) => [3, ino.0, 0, 0],
+            Record::Unflushed(ino) => [2, ino.0, ANYWHERE, 0],
+            Record::Mark(Mark::Sync(ino)) => [3, ino.0, 0, 0],
             Record::Loss { scope, is_reported_outside } => {
-                [4, 0, number(scope), is_reported_outside.into()]
+                [4, 0, scope, is_reported_outside.into()]
             }
             Record::Session { token: StoredToken([low, high]), cached_until } => {
                 [5, low, high, cached_until.0]
             }
+            Record::Link(Link { ino, entry, is_directory }) => {
+                [if is_directory { 7 } else { 6 }, ino.0, entry.directory.0, entry.name_hash]
+            }
+            Record::Mark(Mark::NewEntry(ino)) => [8, ino.0, 0, 0],
+            Record::Mark(Mark::Ancestors(ino)) => [9, ino.0, 0, 0],
+            Record::History { evicted_up_to } => [10, evicted_up_to, 0, 0],
         };
         words.map(u64::to_le_bytes).as_flattened().try_into().expect("a record has four words")
     }
@@ -181,11 +258,6 @@ impl Record {
         });
         let ino = InodeId(ino);
         let flag = |bit: u32| flags >> bit & 1 == 1;
-        let scope = match number {
-            0 => LossScope::NoQuota,
-            u64::MAX => LossScope::Unknown,
-            directory => LossScope::Quota(InodeId(directory)),
-        };
         let mode = OpenMode { write: true, read: flag(3), direct: flag(4), ..OpenMode::default() };
         Some(match kind {
             1 => Record::Handle(OpenHandle {
@@ -197,11 +269,19 @@ impl Record {
                 has_locked: flag(5),
                 holds_lock: flag(6),
                 is_fenced: flag(7),
+                has_error: flag(8),
             }),
-            2 => Record::Unflushed(ino, scope),
-            3 => Record::Lost(ino),
-            4 => Record::Loss { scope, is_reported_outside: flag(0) },
+            2 => Record::Unflushed(ino),
+            3 => Record::Mark(Mark::Sync(ino)),
+            4 => Record::Loss { scope: number, is_reported_outside: flag(0) },
             5 => Record::Session { token: StoredToken([ino.0, number]), cached_until: Time(flags) },
+            6 | 7 => {
+                let entry = Entry { directory: InodeId(number), name_hash: flags };
+                Record::Link(Link { ino, entry, is_directory: kind == 7 })
+            }
+            8 => Record::Mark(Mark::NewEntry(ino)),
+            9 => Record::Mark(Mark::Ancestors(ino)),
+            10 => Record::History { evicted_up_to: ino.0 },
             _ => return None,
         })
     }
@@ -229,13 +309,21 @@ mod tests {
             has_locked: true,
             holds_lock: false,
             is_fenced: true,
+            has_error: false,
         };
-        let loss = Record::Loss { scope: LossScope::Unknown, is_reported_outside: true };
+        let loss = Record::Loss { scope: ANYWHERE, is_reported_outside: true };
+        let link = Link { ino, entry: Entry::new(InodeId(5), b"a"), is_directory: false };
+        assert_eq!(record([2, 7, 5, 0]), Record::Unflushed(ino), "0.5.0 records a quota");
         for (words, expected) in [
             ([1, 7, 9, 0b1010_1110], Record::Handle(open)),
-            ([2, 7, 5, 0], Record::Unflushed(ino, LossScope::Quota(InodeId(5)))),
-            ([2, 7, 0, 0], Record::Unflushed(ino, LossScope::NoQuota)),
-            ([3, 7, 0, 0], Record::Lost(ino)),
+            ([1, 7, 9, 0b1_1010_1110], Record::Handle(OpenHandle { has_error: true, ..open })),
+            ([2, 7, u64::MAX, 0], Record::Unflushed(ino)),
+            ([3, 7, 0, 0], Record::Mark(Mark::Sync(ino))),
+            ([6, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(link)),
+            ([7, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(Link { is_directory: true, ..link })),
+            ([8, 7, 0, 0], Record::Mark(Mark::NewEntry(ino))),
+            ([9, 7, 0, 0], Record::Mark(Mark::Ancestors(ino))),
+            ([10, 7, 0, 0], Record::History { evicted_up_to: 7 }),
             ([4, 0, u64::MAX, 1], loss),
             (
                 [5, 2, 1, 9],

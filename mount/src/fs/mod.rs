@@ -35,7 +35,7 @@ pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_client::internal::{Environment, data_lifetime, files_with_lost_data, set_environment};
+use dfs_client::internal::{Environment, data_lifetime, is_unflushed, set_environment};
 use dfs_client::{Call, Job, JobResult};
 use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
@@ -326,7 +326,8 @@ impl Fs {
 
     /// Handles FORGET: the kernel released `count` lookup references to an inode.
     pub fn on_forget(&mut self, ino: InodeId, count: u64) {
-        if self.translator.on_forget(ino, count) {
+        let may_lose = |ino| is_unflushed(&self.core, ino) || self.writebacks.has_detached(ino);
+        if self.translator.forget(ino, count, may_lose) {
             self.kernel_cache.on_forget(ino);
             self.rename_races.forget(ino);
         }
@@ -530,9 +531,14 @@ impl Fs {
         self.core.dirty_bytes() + self.writebacks.detached_bytes() as usize
     }
 
-    /// The cause of any data loss that a directory fsync has not reported yet.
+    /// The cause of any data loss that no fsync of the root directory has reported.
     pub fn lost_changes(&self) -> Option<Status> {
         self.translator.lost_changes()
+    }
+
+    /// Whether every change that this mount has ever acknowledged is committed.
+    pub(crate) fn has_committed_everything(&self) -> bool {
+        !self.translator.losses.errors.has_ever_lost() && !self.has_unflushed()
     }
 
     /// Number of failed writebacks of mapped pages.
@@ -737,8 +743,10 @@ impl Fs {
             |ino, kind, lock_owner| self.core.holds_lock(ino, kind, lock_owner),
             |handle| self.shadow_pages.is_open_for_writing(handle),
         );
-        let files: BTreeSet<InodeId> = self.core.dirty_files().into_iter().collect();
-        let mut others = self.core.unflushed_inodes();
+        let mut files = BTreeSet::from_iter(self.core.dirty_files());
+        // Nobody misses the data of a file that was removed and closed.
+        files.retain(|ino| is_unflushed(&self.core, *ino));
+        let others = self.core.unflushed_inodes();
         if !files.is_empty() || !others.is_empty() {
             tracing::error!(
                 files = files.len(),
@@ -747,11 +755,7 @@ impl Fs {
                 directory entries or attributes (others)"
             );
         }
-        for scope in self.core.unflushed_scopes() {
-            self.translator.on_loss_in(scope, Status::SessionGone);
-        }
         Self::log_losses(&(&files | &others));
-        others.extend(files_with_lost_data(&self.core));
         self.translator.on_inodes_lost(&files, &others, |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });

@@ -76,7 +76,7 @@ impl Recorder {
         }
     }
 
-    /// Makes the next update check all records of losses, buffered changes and locks.
+    /// Makes the next update check all records of links, buffered changes and locks.
     pub fn sweep_now(&mut self) {
         self.next_sweep = Time::default();
     }

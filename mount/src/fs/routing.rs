@@ -1,12 +1,14 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
 use dfs_client::internal::{
-    holds_write_delegation, submit_merge, submit_with_next, surviving_data,
+    holds_write_delegation, inspect_attributes, submit_merge, submit_with_next, surviving_data,
+    take_lost_inodes,
 };
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{LockWait, OpReply, QueryReply};
 
 use super::call_owner::CallOwner;
@@ -28,6 +30,10 @@ impl Fs {
     pub(super) fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
         self.pass_on_space(&call);
         let token = CallOwner::Translator { id }.token();
+        // An fsync must not revoke anything just to locate another directory's loss.
+        if let Some(ino) = self.translator.traced_directory(id) {
+            return inspect_attributes(&mut self.core, now, token, ino, Freshness::Current);
+        }
         match self.translator.twin(id) {
             Some(twin) => submit_merge(&mut self.core, now, token, call, twin),
             None if self.translator.is_write_next() => {
@@ -157,8 +163,8 @@ impl Fs {
                     Event::Ready { cluster } => self.cluster = Some(cluster),
                     Event::DataLost(_) => {
                         self.recorder.iter_mut().for_each(|it| it.sweep_now());
-                        for (scope, status) in self.core.take_losses() {
-                            self.translator.on_loss_in(scope, status);
+                        for (ino, status) in take_lost_inodes(&mut self.core) {
+                            self.translator.losses.record(ino, status);
                         }
                     }
                     _ => {}
@@ -242,13 +248,18 @@ impl Fs {
 }
 
 /// Whether a call is safe to retry in a new session. That holds for read-only calls, and for
-/// blocking lock requests, since any lock granted to the old session was released with it.
+/// blocking lock requests, since any lock granted to the old session was released with it. A
+/// flush is repeated so that a directory fsync fails only for the losses below that directory.
 fn is_retryable(call: &Call) -> bool {
     match call {
         Call::Lock { lock, .. } => lock.mode.is_some() && lock.wait != LockWait::Never,
         call => matches!(
             call,
-            Call::Query(_) | Call::Open { .. } | Call::Read { .. } | Call::Seek { .. }
+            Call::Query(_)
+                | Call::Open { .. }
+                | Call::Read { .. }
+                | Call::Seek { .. }
+                | Call::Flush
         ),
     }
 }

@@ -660,7 +660,7 @@ impl Filesystem for FuseHandler {
     ) {
         self.submit(
             req,
-            FsRequest::Sync { ino: inode(ino), handle: None, directory: true },
+            FsRequest::Sync { ino: inode(ino), handle: Some(Handle(fh.0)), directory: true },
             PendingReply::Empty(reply),
         );
     }

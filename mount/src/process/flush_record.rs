@@ -1,5 +1,6 @@
 //! Reports the result of the final flush to `dfs umount` through a memfd. `dfs umount` opens the
-//! file via `/proc` before it unmounts, and reads it after the mount process exits.
+//! file via `/proc` before it unmounts, and reads it after the mount process exits. `dfs run` does
+//! the same with a second record, which also counts the losses that an fsync has reported.
 
 use std::ffi::CStr;
 use std::fs::File;
@@ -11,6 +12,8 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 
 /// `dfs umount` looks for this name.
 const NAME: &CStr = c"dfs-unflushed";
+/// `dfs run` and `dfs down` look for this one.
+const LIFETIME_NAME: &CStr = c"dfs-losses";
 /// The file's contents until the final flush completes.
 const KILLED: &str = "its process was killed before it had flushed everything";
 
@@ -20,7 +23,16 @@ pub struct FlushRecord(File);
 
 impl FlushRecord {
     pub fn create() -> io::Result<FlushRecord> {
-        let mut file = File::from(memfd_create(NAME, MFdFlags::MFD_CLOEXEC)?);
+        Self::with_name(NAME)
+    }
+
+    /// Creates the record that covers the mount's whole lifetime.
+    pub(crate) fn for_lifetime() -> io::Result<FlushRecord> {
+        Self::with_name(LIFETIME_NAME)
+    }
+
+    fn with_name(name: &CStr) -> io::Result<FlushRecord> {
+        let mut file = File::from(memfd_create(name, MFdFlags::MFD_CLOEXEC)?);
         file.write_all(KILLED.as_bytes())?;
         Ok(FlushRecord(file))
     }

@@ -23,7 +23,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use dfs_client::LossScope;
 use dfs_runtime::internal::LogLocation;
 use dfs_runtime::options::LogFormat;
 use dfs_runtime::timeout::Timeout;
@@ -260,9 +259,7 @@ impl Guard<'_> {
             {
                 match refused {
                     Refused::Release(handle) => ledger.remove(Key::Handle(Handle(handle))),
-                    Refused::Writeback(ino) => {
-                        ledger.insert(Record::Unflushed(ino, LossScope::Unknown))
-                    }
+                    Refused::Writeback(ino) => ledger.insert(Record::Unflushed(ino)),
                 }
                 if let Some((offset, bytes)) = ledger.poll_write() {
                     file.write(offset, &bytes)?;

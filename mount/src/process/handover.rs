@@ -21,7 +21,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, bounded};
-use dfs_client::{Call, LossScope};
+use dfs_client::Call;
 use dfs_proto::health::count;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -214,9 +214,8 @@ impl Shared {
             // Only a loss still means something in the new cluster. See `next_cluster.rs`.
             let records = Vec::from_iter(ledger.records());
             records.iter().for_each(|record| ledger.remove(record.key()));
-            if records.iter().any(|it| matches!(it, Record::Unflushed(..) | Record::Loss { .. })) {
-                let scope = LossScope::Unknown;
-                ledger.insert(Record::Loss { scope, is_reported_outside: false });
+            if records.iter().any(Record::fails_sync_of_root) {
+                ledger.insert(Record::UNPLACED);
             }
         }
         self.token = Some(Arc::new(token));

@@ -298,6 +298,7 @@ fn run(
         first_signal_at: None,
         mounted: None,
         record: FlushRecord::create(),
+        lifetime_record: FlushRecord::for_lifetime(),
         signals,
         report,
         op_timeout: args.op_timeout,
@@ -313,7 +314,7 @@ fn run(
         Ok(Ending::Unmount) => Ok(()),
         Err(message) => Err(message),
     };
-    match (done, process.shut_down()) {
+    match (done, process.shut_down(&remote)) {
         (Err(message), Err(cleanup_error)) => Err(format!("{message}; {cleanup_error}")),
         (done, ended) => done.and(ended),
     }
@@ -472,6 +473,8 @@ struct MountProcess {
     mounted: Option<ActiveMount>,
     /// Reports the result of the final flush to `dfs umount`.
     record: io::Result<FlushRecord>,
+    /// Tells `dfs run` whether anything was ever lost.
+    lifetime_record: io::Result<FlushRecord>,
     /// Termination signals.
     signals: Receiver<Signal>,
     /// SIGUSR1, which requests a statistics report in the log.
@@ -650,6 +653,7 @@ impl MountProcess {
     fn retire(self, stays: bool) -> Result<(), String> {
         tracing::info!("another process has taken over the mount");
         let _ = self.record.as_ref().map(|record| record.finish(None));
+        let _ = self.lifetime_record.as_ref().map(|record| record.finish(None));
         self.mounted.iter().flat_map(|it| &it.shared).for_each(Shared::await_cache_expiry);
         self.end_session();
         if stays && self.signals.is_empty() {
@@ -840,7 +844,7 @@ impl MountProcess {
         Err(Status::TimedOut)
     }
 
-    /// The cause of any earlier data loss that a directory fsync has not reported yet.
+    /// The cause of any earlier data loss that no fsync of the root directory has reported.
     fn lost_changes(&self) -> Option<Status> {
         let (answer, result) = bounded(1);
         self.server.send_blocking(Input::LostChanges(answer)).ok()?;
@@ -849,7 +853,7 @@ impl MountProcess {
 
     /// Unmounts, flushes, closes the session, and stops the threads and embedded nodes. Fails if
     /// the mount could not be removed.
-    fn shut_down(mut self) -> Result<(), String> {
+    fn shut_down(mut self, remote: &Remote) -> Result<(), String> {
         let mut watchdog = None;
         let mut failure = self.lost;
         let mut unmounted = Ok(());
@@ -881,6 +885,11 @@ impl MountProcess {
         // Aborting the connection unblocks any of our threads that are stuck in the kernel.
         if let Some(watchdog) = watchdog {
             watchdog.end();
+        }
+        let is_complete = remote.run(|server, _| server.fs.has_committed_everything());
+        let loss = (is_complete != Some(true)).then_some(Status::SessionGone);
+        if let Err(error) = self.lifetime_record.and_then(|record| record.finish(loss)) {
+            tracing::info!(%error, "cannot tell `dfs run` whether changes were lost");
         }
         let _ = self.server.send_blocking(Input::Stop);
         if let Some(thread) = self.server_thread.take() {
@@ -987,6 +996,7 @@ mod tests {
             first_signal_at: None,
             mounted: None,
             record: FlushRecord::create(),
+            lifetime_record: FlushRecord::for_lifetime(),
             signals,
             report,
             op_timeout: Duration::ZERO,

@@ -3,7 +3,7 @@
 use dfs_mount::internal;
 use dfs_proto::random::Random;
 
-use super::quota_losses::{buffer_write, make, make_quota, sync_fails};
+use super::losses::{buffer_write, create_fails, make, make_quota, move_entry, sync_fails};
 use super::*;
 
 impl World {
@@ -17,7 +17,7 @@ impl World {
         internal::recover(&mut self.mounts[0], self.now, &self.ledgers[0]);
     }
 
-    fn sync(&mut self, ino: InodeId, handle: Handle) -> bool {
+    pub fn sync(&mut self, ino: InodeId, handle: Handle) -> bool {
         self.call(Request::Sync { ino, handle: Some(handle), directory: false }) == Reply::Done
     }
 }
@@ -83,7 +83,9 @@ fn successful_fsync_after_a_crash_means_that_nothing_was_lost() {
                 losses += 1;
             }
         }
-        assert!(sync_fails(world, ROOT) || losses == losses_before, "seed {seed}");
+        let reports =
+            [sync_fails(world, ROOT), sync_fails(world, parent), create_fails(world, parent)];
+        assert!(reports == [true; 3] || losses == losses_before, "seed {seed}");
     }
     assert!(losses > 50 && survivors > 50, "{losses} losses, {survivors} survivors");
 }
@@ -163,4 +165,52 @@ fn rejected_write_is_still_reported_in_the_next_session() {
     world.commit_error = None;
     world.lose_session();
     assert_eq!([world.sync(ino, handle), world.sync(ino, handle)], [false, true]);
+}
+
+#[test]
+fn every_report_survives_a_crash() {
+    let world = &mut caching_world(1);
+    let [top, clean] = ["top", "clean"].map(|name| make(world, ROOT, name, NewKind::Directory));
+    let job = make(world, top, "job", NewKind::Directory);
+    let Reply::Opened(open) = world.call(Request::OpenDirectory { ino: job }) else { panic!() };
+    let (handle, Attributes { ino, .. }) = world.create("f");
+    assert_eq!(move_entry(world, ROOT, "f", job), Reply::Done);
+    assert!(!sync_fails(world, ROOT));
+
+    // This process has never looked the file up.
+    world.crash();
+    while world.mounts[0].dirty_files() == 0 {
+        world.run_for(Duration::from_millis(100));
+        world.write(ino, handle, 0, b"lost", WriteKind::At);
+    }
+    world.crash();
+
+    for is_first in [true, false] {
+        for directory in [clean, ROOT, job, top] {
+            world.crash();
+            assert_eq!(sync_fails(world, directory), is_first && directory != clean);
+        }
+        let sync = Request::Sync { ino: job, handle: Some(open), directory: true };
+        assert_eq!(world.call(sync) != Reply::Done, is_first);
+        assert_eq!(create_fails(world, job), is_first);
+    }
+}
+
+#[test]
+fn loss_in_an_unknown_directory_is_reported_in_all() {
+    let world = &mut caching_world(1);
+    let [a, b, c] = ["a", "b", "c"].map(|name| make(world, ROOT, name, NewKind::Directory));
+    let file = make(world, c, "f", NewKind::File);
+    assert!(!sync_fails(world, ROOT));
+    // All that 0.5.0 records for a buffered write.
+    world.ledgers[0] = [2, file.0, 0, 0].map(u64::to_le_bytes).concat();
+    world.crash();
+    world.crash();
+
+    let new = make(world, ROOT, "new", NewKind::Directory);
+    world.call(Request::Lookup { parent: ROOT, name: "c".into() });
+    assert!(!sync_fails(world, new));
+    for ino in [a, b, ROOT, c] {
+        assert_eq!([ino, ino].map(|ino| sync_fails(world, ino)), [true, false], "{ino}");
+    }
 }

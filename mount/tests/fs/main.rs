@@ -3,10 +3,10 @@
 
 mod costs;
 mod crashes;
+mod losses;
 mod model;
 mod page_faults;
 mod preallocated;
-mod quota_losses;
 mod world;
 
 use std::fmt::Debug;

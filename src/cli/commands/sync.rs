@@ -35,7 +35,7 @@ fn sync_directory(path: PathBuf, timeout: Duration) -> io::Result<()> {
     result.recv_timeout(timeout).map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-/// One visible path of each mount of the cluster, preferably its root.
+/// The topmost visible directories of each mount of the cluster: its root, or else bind mounts.
 fn local_mounts(cluster: ClusterId) -> Vec<MountEntry> {
     let is_dfs = |pid: &u32| program_name(*pid).is_some_and(|name| name.contains("dfs"));
     let is_client = |pid: &u32| published_by(*pid).is_some_and(|(found, _)| found == cluster);
@@ -46,7 +46,8 @@ fn local_mounts(cluster: ClusterId) -> Vec<MountEntry> {
     let mut mounts =
         Vec::from_iter(all.iter().filter(|it| it.is_fuse()).filter(is_visible).cloned());
     mounts.sort_by_key(|mount| (mount.minor, mount.root.clone()));
-    mounts.dedup_by_key(|mount| mount.minor);
+    mounts
+        .dedup_by(|mount, above| mount.minor == above.minor && mount.root.starts_with(&above.root));
     mounts.retain(|mount| processes.iter().any(|pid| serves(*pid, mount)));
     mounts
 }

@@ -45,7 +45,8 @@ pub fn run(directory: &Path, timeout: Duration) -> Result<(), Failure> {
             mounted.fs_type
         )));
     }
-    let records: Vec<fs::File> = servers.iter().filter_map(open_flush_record).collect();
+    let records: Vec<fs::File> =
+        servers.iter().filter_map(|server| open_record(server.pid, FLUSH_RECORD)).collect();
     let lost = format!("{display_path} is unmounted, but recent writes may be lost");
     // We cannot wait for a server that is invisible (from inside a container, for example) or that
     // keeps serving a bind mount. Use fsync instead: on any directory of a dfs mount, it flushes
@@ -123,13 +124,12 @@ fn may_serve(user: Option<u32>, mounted: &MountEntry) -> bool {
     mounted.user().is_none_or(|owner| user.is_some_and(|user| user == owner || user == 0))
 }
 
-/// Opens the server's [`FLUSH_RECORD`]. Returns `None` if the server has no such file or access is
-/// denied.
-fn open_flush_record(server: &Server) -> Option<fs::File> {
-    let mut descriptors = fs::read_dir(format!("/proc/{}/fd", server.pid)).ok()?.flatten();
-    let record = descriptors.find(|entry| {
-        fs::read_link(entry.path()).is_ok_and(|target| target == Path::new(FLUSH_RECORD))
-    })?;
+/// Opens a memfd of a mount process, such as [`FLUSH_RECORD`]. Returns `None` if it has no such
+/// file or access is denied.
+pub(super) fn open_record(pid: u32, name: &str) -> Option<fs::File> {
+    let mut descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    let record = descriptors
+        .find(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == Path::new(name)))?;
     fs::File::open(record.path()).ok()
 }
 

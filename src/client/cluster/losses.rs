@@ -1,4 +1,4 @@
-//! Determines which quota a lost change was under, so that a mount can notify the affected tenant.
+//! Records lost changes: by inode for a mount, and by quota for [`crate::Core::take_losses`].
 
 use std::collections::BTreeSet;
 
@@ -21,19 +21,12 @@ impl Cluster {
         known
     }
 
-    /// Like [`Self::loss_scopes`] without an allocation. Several scopes count as `Unknown`.
-    pub(crate) fn loss_scope(&self, inos: &[InodeId]) -> LossScope {
-        let scopes = inos.iter().map(|ino| self.cache.delegations.loss_scope(*ino));
-        let mut known = scopes.filter(|scope| *scope != LossScope::Unknown);
-        let first = known.next().filter(|_| self.level() >= CREDIT_SINCE);
-        first.filter(|first| known.all(|other| other == *first)).unwrap_or(LossScope::Unknown)
-    }
-
     /// Reports that a buffered change to these inodes was lost, while the session continues.
     pub(crate) fn report_loss(&mut self, inos: &[InodeId], status: Status) {
         for scope in self.loss_scopes(inos) {
             self.losses.insert(scope, status);
         }
+        self.lost_inodes.extend(inos.iter().map(|ino| (*ino, status)));
         self.io.output(Output::Event(Event::DataLost(status)));
     }
 }

@@ -76,6 +76,8 @@ pub(crate) struct Cluster {
     pub(crate) batch_reply_due: bool,
     /// Where and why buffered changes were lost since the last [`crate::Core::take_losses`].
     pub(crate) losses: BTreeMap<LossScope, Status>,
+    /// The same by inode, for [`crate::internal::take_lost_inodes`].
+    pub(crate) lost_inodes: BTreeMap<InodeId, Status>,
 }
 
 impl Cluster {
@@ -105,6 +107,7 @@ impl Cluster {
             barrier: false,
             batch_reply_due: false,
             losses: BTreeMap::new(),
+            lost_inodes: BTreeMap::new(),
         }
     }
 

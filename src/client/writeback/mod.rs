@@ -777,14 +777,6 @@ impl Writeback {
         self.on_write_returned(cluster, ino, true);
     }
 
-    pub(crate) fn has_lost(&self, ino: InodeId) -> bool {
-        self.lost.contains_key(&ino)
-    }
-
-    pub(crate) fn lost_files(&self) -> impl Iterator<Item = InodeId> {
-        self.lost.keys().copied()
-    }
-
     /// Returns and clears the file's data loss error.
     pub(crate) fn take_lost(&mut self, ino: InodeId) -> Option<Status> {
         self.lost.remove(&ino)

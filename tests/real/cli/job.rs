@@ -338,6 +338,36 @@ fn run_mounts_locally_and_forwards_exit_code() {
 }
 
 #[test]
+fn run_fails_if_any_host_has_lost_changes() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(2);
+    // On a busy machine, the mount may commit the write before it is stopped. The final `sync`
+    // takes the error, which must not hide the loss from `dfs run`.
+    let pause = r#"for ((n = 0; ; n++)); do
+            echo result >/tmp/job/$n
+            kill -STOP $mount
+            found=$(ssh -n a cat /tmp/job/$n || true)
+            kill -CONT $mount
+            [[ $found ]] || break
+        done
+        if sync /tmp/job || touch /tmp/job/_SUCCESS; then exit 9; fi
+        touch /tmp/job/_SUCCESS
+        sync /tmp/job"#;
+
+    for (fault, reason) in [(pause, "has lost changes"), ("kill -9 $mount", "process has died")] {
+        let script = format!("mount=$(pgrep -x dfs-mount)\n{fault}\n");
+        hosts.temp.file("fault", script.as_bytes());
+        let command = format!("ssh b bash -e <{}/fault", hosts.temp.path().display());
+        let run = "dfs run --memory 64MiB --hosts a,b -o revoke_after=4s /tmp/job";
+
+        let stderr = hosts.fails(0, &format!("{run} -- {command}"), 1);
+        assert!(stderr.contains(&format!("b: the mount {reason}")), "{stderr}");
+        assert!(stderr.contains("changes made on b may be lost"), "{stderr}");
+        hosts.assert_nothing_left();
+    }
+}
+
+#[test]
 fn run_and_down_save_before_the_end() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(2);

@@ -11,6 +11,7 @@
 mod applications;
 mod attributes;
 mod connection;
+mod directories;
 mod entries;
 mod files;
 mod mappings;

@@ -11,6 +11,7 @@ pub mod kept_pages;
 mod keyless;
 mod library_sessions;
 pub mod locks;
+mod losses;
 mod names;
 mod page_cache;
 pub mod power_loss;

@@ -67,7 +67,7 @@ impl Bind {
 /// Waits until the mount's buffered writes are replicated.
 ///
 /// An fsync of any directory flushes the whole mount. On a volume, it would also consume the report
-/// of lost writes that the volume's other pods are owed. On the root, it leaves those of quotas.
+/// of lost writes that the volume's other pods are owed. The root has a report of its own.
 pub fn flush(mount: &Path) -> Result<(), Status> {
     let (root, _) = open_root(mount, OFlags::RDONLY)?;
     fs::fsync(root).map_err(|errno| {

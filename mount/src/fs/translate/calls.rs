@@ -164,17 +164,14 @@ pub(super) enum Continuation {
         token: Token,
         handle: Handle,
     },
-    /// Reply to an fsync, reporting any earlier data loss.
-    Sync {
+    /// Continue a directory fsync after its flush; see `losses`.
+    SyncDirectory {
         token: Token,
-        ino: InodeId,
-        directory: bool,
     },
-    /// Finish a directory fsync once the directory's quota is known. The fsync fails if `error` is
-    /// set or it has lost changes to report; see `losses`.
-    SyncQuota {
+    /// Continue a directory fsync with the parent of a directory that contains a loss.
+    TraceLoss {
         token: Token,
-        error: Option<Status>,
+        directory: InodeId,
     },
     /// Reply to a GETATTR. If it fails with `ESTALE`, record the thread: the GETATTR may be part of
     /// an open, which the kernel retries only once; see `create_race`.

@@ -130,6 +130,13 @@ impl Handles {
         self.files.iter().map(|(&handle, &ino)| (handle, ino))
     }
 
+    /// The handles of a file or directory.
+    pub(super) fn of_inode(&self, ino: InodeId) -> impl Iterator<Item = Handle> {
+        let files = self.files.select(|_, open| *open == ino).map(|(handle, _)| *handle);
+        let streams = self.streams.iter().filter(move |(_, stream)| stream.ino == ino);
+        files.chain(streams.map(|(handle, _)| *handle))
+    }
+
     /// Inodes that are open or being opened.
     pub fn open_inodes(&self) -> impl Iterator<Item = InodeId> {
         self.inodes.keys().copied()

@@ -1,9 +1,9 @@
-//! Converts the translator's handles and errors to and from the records of the ledger, and catches
-//! up on the inodes that the kernel knows only from an earlier process.
+//! Converts the translator's handles to and from the records of the ledger, and catches up on the
+//! inodes that the kernel knows only from an earlier process.
 
 use std::collections::BTreeSet;
 
-use dfs_client::{Call, LossScope};
+use dfs_client::Call;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
@@ -12,7 +12,7 @@ use dfs_proto::wire::namespace::Query;
 use super::Translator;
 use super::calls::{Continuation, Deferred};
 use super::replies::attributes_of;
-use crate::fs::ledger::{OpenHandle, Record};
+use crate::fs::ledger::OpenHandle;
 use crate::fs::requests::{Context, Handle, Reply, Request, Token};
 
 impl Translator {
@@ -33,6 +33,7 @@ impl Translator {
             has_locked: self.locks.owners(handle).next().is_some(),
             holds_lock: self.locks.owners(handle).any(|(kind, key)| holds_lock(ino, kind, key)),
             is_fenced: self.locks.check(handle).is_err(),
+            has_error: self.losses.errors.has_handle(handle),
         })
     }
 
@@ -45,6 +46,9 @@ impl Translator {
         for open in handles {
             self.opens.handles.inherit(open.handle, open.ino, open.is_directory);
             self.opens.unseen.insert(open.ino);
+            if open.is_directory {
+                self.losses.parents.on_directory_used(open.ino);
+            }
             let may_rely_on_lock =
                 locked.contains(&open.ino) && open.mode.is_some() && !open.has_locked;
             if open.is_fenced || open.holds_lock || may_rely_on_lock {
@@ -115,24 +119,7 @@ impl Translator {
         self.locks.fail_waits(&mut self.calls);
     }
 
-    /// Whether the inode's next fsync will report lost changes.
-    pub(crate) fn has_lost(&self, ino: InodeId) -> bool {
-        self.lost.contains(&ino)
-    }
-
-    pub(crate) fn loss_scopes(&self) -> impl Iterator<Item = LossScope> {
-        self.losses.scopes()
-    }
-
-    pub(crate) fn describe_loss(&self, scope: LossScope) -> Option<Record> {
-        let is_reported_outside = self.losses.is_reported_outside(scope)?;
-        Some(Record::Loss { scope, is_reported_outside })
-    }
-
-    pub(crate) fn inherit_loss(&mut self, scope: LossScope, is_reported_outside: bool) {
-        self.losses.record(scope, Status::SessionGone);
-        if is_reported_outside {
-            self.losses.on_reported_outside(scope);
-        }
+    pub(crate) fn is_inode_open(&self, ino: InodeId) -> bool {
+        self.opens.handles.is_inode_open(ino)
     }
 }

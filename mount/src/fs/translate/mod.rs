@@ -16,7 +16,9 @@ mod locks;
 mod losses;
 mod opens;
 mod owner_only;
+mod parents;
 mod partial_writes;
+mod pending_errors;
 mod quotas;
 mod ranges;
 mod read_only;
@@ -30,7 +32,7 @@ mod whiteout;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::{Call, LossScope};
+use dfs_client::Call;
 use dfs_proto::internal::mount_commands;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
@@ -39,6 +41,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, WriteAt};
 
+use crate::fs::ledger::{Entry, Mark};
 use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::{
@@ -103,12 +106,10 @@ pub struct Translator {
     snapshots: Snapshots,
     subtrees: Subtrees,
     has_privilege: HasPrivilege,
-    /// Inodes whose changes were lost with a session. The next fsync of each reports the error.
-    lost: BTreeSet<InodeId>,
     /// Files whose mapped stores were lost. Linux fails their next fsync without a request, but
     /// only for as long as it keeps the inode.
     lost_stores: BTreeSet<InodeId>,
-    losses: Losses,
+    pub(crate) losses: Losses,
 }
 
 impl Translator {
@@ -123,7 +124,6 @@ impl Translator {
             snapshots: Snapshots::new(options.snapdir, options.read_only),
             subtrees: Subtrees::default(),
             has_privilege: options.has_privilege,
-            lost: BTreeSet::new(),
             lost_stores: BTreeSet::new(),
             losses: Losses::default(),
         }
@@ -141,7 +141,10 @@ impl Translator {
     pub fn on_request(&mut self, token: u64, context: Context, request: Request) {
         let token = Token(token);
         self.opens.on_request(context.pid, &request);
-        self.start_when_seen(token, context, request);
+        match self.losses.on_request(token, &request) {
+            Ok(()) => self.start_when_seen(token, context, request),
+            Err(status) => self.calls.reply(token, Reply::Error(status)),
+        }
     }
 
     /// Processes the result of a call.
@@ -161,18 +164,11 @@ impl Translator {
                 let result = self.locks.check(handle).and(result);
                 self.send_result(token, ReplyKind::Bytes, result)
             }
-            Continuation::Sync { token, ino, directory } => {
-                let inode_error = self.lost.remove(&ino).then_some(Status::SessionGone);
-                let result = inode_error.map_or(result, Err);
-                if directory {
-                    self.losses.on_flushed(calls, token, ino, result.err())
-                } else {
-                    self.send_result(token, ReplyKind::Done, result)
-                }
+            Continuation::SyncDirectory { token } => {
+                self.losses.on_flushed(calls, token, result.err())
             }
-            Continuation::SyncQuota { token, error } => {
-                let loss = self.losses.on_quota(result);
-                calls.reply(token, error.or(loss).map_or(Reply::Done, Reply::Error))
+            Continuation::TraceLoss { token, directory } => {
+                self.losses.on_traced(calls, token, directory, result)
             }
             Continuation::Attributes { token, thread } => {
                 if matches!(result, Err(Status::Stale)) {
@@ -310,15 +306,17 @@ impl Translator {
     ///
     /// - I/O on open handles of `files` fails until they are closed, and so does closing a writable
     ///   one.
-    /// - The next fsync of each inode fails. Other errors do not count as a report, because shells
-    ///   and exiting processes ignore the result of close(2).
+    /// - The requests that `losses` selects fail. An error from close(2) does not count as a
+    ///   report, because shells and exiting processes ignore it.
     pub(crate) fn on_inodes_lost(
         &mut self,
         files: &BTreeSet<InodeId>,
         others: &BTreeSet<InodeId>,
         is_writable: impl Fn(Handle) -> bool,
     ) {
-        self.lost.extend(files | others);
+        for &ino in files.union(others) {
+            self.losses.record(ino, Status::SessionGone);
+        }
         for (handle, _) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
             self.locks.fence(handle, is_writable(handle));
         }
@@ -332,9 +330,7 @@ impl Translator {
         status: Status,
         is_writable: impl Fn(Handle) -> bool,
     ) {
-        if status == Status::SessionGone {
-            self.losses.record(LossScope::Unknown, status);
-        }
+        self.losses.record_in_directories(ino, status);
         self.lost_stores.insert(ino);
         let handles = self.opens.handles.files().filter(|it| it.1 == ino && is_writable(it.0));
         self.locks.close_errors.extend(handles.map(|(handle, _)| (handle, status)));
@@ -342,8 +338,7 @@ impl Translator {
 
     /// The kernel takes these stores for written, so the next `fsync` must report their loss.
     pub(crate) fn on_detached_stores_lost(&mut self, ino: InodeId, status: Status) {
-        self.lost.insert(ino);
-        self.losses.record(LossScope::Unknown, status);
+        self.losses.record(ino, status);
     }
 
     /// The rest of a writeback whose reply is an error.
@@ -351,14 +346,17 @@ impl Translator {
         self.parts.unwritten.remove(&token)
     }
 
-    /// Records a loss of buffered changes, so that the next directory fsync in its scope fails.
-    pub(crate) fn on_loss_in(&mut self, scope: LossScope, status: Status) {
-        self.losses.record(scope, status);
+    /// The cause of any data loss that no fsync of the root directory has reported.
+    pub fn lost_changes(&self) -> Option<Status> {
+        self.losses.errors.at_root()
     }
 
-    /// The cause of any data loss that a directory fsync has not reported yet.
-    pub fn lost_changes(&self) -> Option<Status> {
-        self.losses.unreported()
+    /// The directory whose parent this call asks for, if it does so for a report of losses.
+    pub(crate) fn traced_directory(&self, id: u64) -> Option<InodeId> {
+        match self.calls.continuation(CallId(id))? {
+            Continuation::TraceLoss { directory, .. } => Some(*directory),
+            _ => None,
+        }
     }
 
     /// Starts a writeback of mapped pages that writes only the modified ranges.
@@ -374,6 +372,8 @@ impl Translator {
         if listing.plus {
             for entry in listing.iter().take(taken).filter(|entry| !entry.dot) {
                 self.opens.handles.count_lookup(entry.attributes.ino);
+                self.losses
+                    .on_found(Entry::new(listing.directory.ino, entry.name), &entry.attributes);
                 self.set_id.record(&entry.attributes);
                 self.opens.snapshot_inodes.record(&entry.attributes);
             }
@@ -387,6 +387,16 @@ impl Translator {
 
     /// Handles FORGET. Returns whether the lookup count reached zero.
     pub fn on_forget(&mut self, ino: InodeId, count: u64) -> bool {
+        self.forget(ino, count, |_| false)
+    }
+
+    /// Like [`Self::on_forget`], but remembers where the inodes with buffered changes are.
+    pub(crate) fn forget(
+        &mut self,
+        ino: InodeId,
+        count: u64,
+        is_unflushed: impl Fn(InodeId) -> bool,
+    ) -> bool {
         let gone = self.opens.handles.forget(ino, count);
         if gone && self.opens.is_inherited && self.opens.handles.is_inode_open(ino) {
             // `count` included lookups that an earlier process answered, and the kernel has looked
@@ -395,7 +405,11 @@ impl Translator {
             return false;
         }
         if gone {
-            self.lost.extend(self.lost_stores.take(&ino));
+            if self.lost_stores.remove(&ino) {
+                self.losses.errors.mark(Mark::Sync(ino), Status::SessionGone);
+            }
+            let is_needed = |ino| is_unflushed(ino) || self.opens.handles.lookups(ino) > 0;
+            self.losses.parents.forget(ino, is_needed);
             self.set_id.forget(ino);
             self.snapshots.forget(ino);
             self.opens.snapshot_inodes.forget(ino);
@@ -406,6 +420,7 @@ impl Translator {
     /// Closes a handle whose reply never reached the kernel.
     pub(super) fn discard_handle(&mut self, handle: Handle) {
         if let Some(ino) = self.opens.handles.close(handle) {
+            self.losses.errors.take_handle(handle);
             self.opens.drop_ref(&mut self.calls, ino);
         }
     }
@@ -446,7 +461,11 @@ impl Translator {
     }
 
     pub fn poll_effect(&mut self) -> Option<Effect> {
-        self.calls.poll_effect()
+        let mut effect = self.calls.poll_effect()?;
+        if let Effect::Reply { token, reply } = &mut effect {
+            self.losses.on_reply(Token(*token), reply, &self.opens.handles);
+        }
+        Some(effect)
     }
 
     /// The twin of a write call that is a merge.
@@ -467,6 +486,7 @@ impl Translator {
     /// Panics if an invariant is violated. For tests and simulation.
     pub fn check_invariants(&self) {
         self.opens.handles.check_invariants();
+        self.losses.parents.check_invariants();
     }
 
     /// Takes or promotes a snapshot for an ordinary `mkdir` or `rename`; see `subtrees`.
@@ -661,25 +681,20 @@ impl Translator {
             Request::Sync { ino, handle, directory: false } => {
                 // Linux has reported any lost stores before it sends this, except detached ones.
                 self.lost_stores.remove(&ino);
-                let cause = handle.and_then(|handle| self.locks.close_errors.remove(&handle));
-                if let Some(cause) = cause
-                    && self.lost.remove(&ino)
-                {
-                    return Err(cause);
+                if let Some(handle) = handle {
+                    self.locks.close_errors.remove(&handle);
+                    self.check_handle(handle, ino)?;
                 }
-                // fsync must fail if this handle's data was lost with a session.
-                let checked = handle.map_or(Ok(()), |handle| self.check_handle(handle, ino));
-                checked.inspect_err(|_| _ = self.lost.remove(&ino))?;
-                let continuation = Continuation::Sync { token, ino, directory: false };
+                let continuation = Continuation::Reply { token, kind: ReplyKind::Done };
                 self.calls.call(continuation, Call::Sync { ino });
             }
             // `Call::Flush` commits the client's journal and the dirty data of all files.
-            Request::Sync { ino, directory: true, .. } => {
-                let continuation = Continuation::Sync { token, ino, directory: true };
-                self.calls.call(continuation, Call::Flush);
+            Request::Sync { directory: true, .. } => {
+                self.calls.call(Continuation::SyncDirectory { token }, Call::Flush);
             }
             Request::Release { handle } => {
                 let ino = self.opens.handles.close(handle).ok_or(Status::BadHandle)?;
+                self.losses.errors.take_handle(handle);
                 self.locks.release(&mut self.calls, ino, handle);
                 self.calls.reply(token, Reply::Done);
                 self.opens.drop_ref(&mut self.calls, ino);
@@ -729,6 +744,7 @@ impl Translator {
             }
             Request::ReleaseDirectory { handle } => {
                 let ino = self.opens.handles.close_stream(handle).ok_or(Status::BadHandle)?;
+                self.losses.errors.take_handle(handle);
                 self.calls.reply(token, Reply::Done);
                 self.opens.drop_ref(&mut self.calls, ino);
             }
@@ -952,6 +968,9 @@ impl Translator {
         // The kernel may know the inode from an earlier process, and never look it up again.
         if let Reply::Entry(attributes) | Reply::Attributes(attributes) = &reply {
             self.record_snapshot_flags(attributes);
+            if self.opens.is_inherited && attributes.kind == FileKind::Directory {
+                self.losses.parents.on_directory_used(attributes.ino);
+            }
         }
         self.calls.reply(token, reply);
     }

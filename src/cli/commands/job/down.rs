@@ -15,7 +15,7 @@ use super::binaries::{Binaries, Purpose};
 use super::hosts::Host;
 use super::network;
 use super::parallel::{CONNECTIONS_MAX, UNLIMITED, parallel, print_status};
-use super::protocol::{Job, Request};
+use super::protocol::{Job, Reply, Request};
 use super::save;
 use super::session::{Session, Setup};
 use super::ssh::Ssh;
@@ -28,6 +28,14 @@ use crate::interrupt;
 
 /// The name used in messages for the local helper, which is started without ssh.
 pub const THIS_MACHINE: &str = "this machine";
+
+/// How a job has ended.
+pub struct Stopped {
+    /// The hosts whose mounts have lost changes, or could not confirm that they have not.
+    pub incomplete_hosts: Vec<String>,
+    /// The error lists the hosts where something may be left.
+    pub cleanup: Result<(), Failure>,
+}
 
 pub fn run(options: &Down) -> Result<(), Failure> {
     let records = state_dir::records();
@@ -89,13 +97,13 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         print_status("dfs", &format!("no job is running at {mount_point} on this machine; {hint}"));
         return Ok(());
     }
-    stop(&Job { directory, hosts, ssh }, &record.map(remote_hosts).unwrap_or_default())?;
+    stop(&Job { directory, hosts, ssh }, &record.map(remote_hosts).unwrap_or_default())?.cleanup?;
     print_status("dfs", &format!("stopped the cluster at {mount_point} and cleaned up"));
     Ok(())
 }
 
 /// Stops a job that was started from this machine.
-pub fn stop_started_job(job: &Job) -> Result<(), Failure> {
+pub fn stop_started_job(job: &Job) -> Result<Stopped, Failure> {
     let record = state_dir::records().into_iter().find(|record| record.job == *job);
     let hosts = record.as_ref().map_or(job.hosts.clone(), remote_hosts);
     stop(&Job { hosts, ..job.clone() }, &[])
@@ -131,12 +139,11 @@ fn default_job_directory(records: &[Record]) -> Result<Option<PathBuf>, Failure>
     )))
 }
 
-/// Stops the cluster on the job's hosts and on this machine. The error lists the hosts where
-/// cleanup may be incomplete.
+/// Stops the cluster on the job's hosts and on this machine.
 ///
 /// `recorded` has the remote hosts as `dfs up` knew them. They are contacted too, so that an
 /// incomplete `--hosts` leaves nothing running.
-fn stop(job: &Job, recorded: &[Host]) -> Result<(), Failure> {
+fn stop(job: &Job, recorded: &[Host]) -> Result<Stopped, Failure> {
     // Finish the teardown even after Ctrl-C or another signal. It takes only seconds, and stopping
     // halfway could leave processes running on other hosts.
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
@@ -185,17 +192,24 @@ fn stop(job: &Job, recorded: &[Host]) -> Result<(), Failure> {
     if found > recorded.len() {
         failures.retain(|(name, _)| !unlisted.clone().any(|host| host.to_string() == *name));
     }
+
     let unmount = Request::Unmount { directory: job.directory.clone() };
-    parallel(&mut sessions, UNLIMITED, |(name, session)| {
-        if let Err(message) = session.request(&unmount) {
-            print_status(name, &message);
-        }
-    });
+    let losses =
+        parallel(&mut sessions, UNLIMITED, |(name, session)| match session.request(&unmount) {
+            Ok(Reply::LostChanges(message)) | Err(message) => {
+                print_status(name, &message);
+                Some(name.clone())
+            }
+            Ok(_) => None,
+        });
+    let unreachable = failures.iter().map(|(name, _)| name.clone());
+    let incomplete_hosts = unreachable.chain(losses.into_iter().flatten()).collect();
+
     // Closing a session makes its helper kill the node and remove the job's files.
     let close_results = parallel(sessions, UNLIMITED, |(name, session)| (name, session.close()));
     failures
         .extend(close_results.into_iter().filter_map(|(name, result)| Some((name, result.err()?))));
-    report_failures(&failures, job)
+    Ok(Stopped { incomplete_hosts, cleanup: report_failures(&failures, job) })
 }
 
 /// Prints each `(host name, error message)` pair, and fails if there are any.

@@ -49,6 +49,9 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a process may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The `/proc/PID/fd` link target of a memfd that a mount process empties at its exit, unless the
+/// mount has ever lost changes.
+const LOSS_RECORD: &str = "/memfd:dfs-losses (deleted)";
 
 /// Serves requests from stdin until EOF.
 pub fn run(state_dir: &Path) -> Result<(), Failure> {
@@ -186,7 +189,7 @@ impl Helper {
                 // fails.
                 self.on_exit = OnExit::TearDown;
                 self.state_dir.lock_exclusive()?;
-                self.unmount(FLUSH_TIMEOUT)?;
+                return self.finish_mount();
             }
         }
         Ok(Reply::Done)
@@ -351,6 +354,28 @@ impl Helper {
 
     fn mount_point(&self) -> Option<PathBuf> {
         self.state_dir.record().map(|record| record.point).or_else(|| self.stopped_mount.clone())
+    }
+
+    /// Unmounts at the end of the job, and finds out whether all changes have reached the cluster.
+    fn finish_mount(&self) -> Result<Reply, String> {
+        let processes = self.state_dir.mount_processes();
+        let records = Vec::from_iter(
+            processes.iter().filter_map(|pid| unmount::open_record(*pid, LOSS_RECORD)),
+        );
+        let has_died =
+            processes.is_empty() && self.mount_point().is_some_and(|point| is_mounted(&point));
+
+        self.unmount(FLUSH_TIMEOUT)?;
+
+        let is_empty = |record: &File| record.metadata().is_ok_and(|found| found.len() == 0);
+        let reason = if has_died {
+            "the mount process has died, so its last changes may be lost"
+        } else if !records.iter().all(is_empty) {
+            "the mount has lost changes that were not synced"
+        } else {
+            return Ok(Reply::Done);
+        };
+        Ok(Reply::LostChanges(reason.into()))
     }
 
     /// Flushes and unmounts. Also detaches a mount whose process was killed.

@@ -82,6 +82,8 @@ pub enum Reply {
     Lends(Address),
     /// The cluster is mounted. Holds the warnings about the options.
     Mounted(Vec<String>),
+    /// The mount has ended, but some of its changes may be missing, for this reason.
+    LostChanges(String),
     Failed(String),
     /// Final message: cleanup succeeded.
     Gone,

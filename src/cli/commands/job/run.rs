@@ -15,7 +15,7 @@ use crate::interrupt;
 const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 
-/// Runs the user's command and propagates its exit code.
+/// Runs the user's command and propagates its exit code, unless that would hide lost changes.
 pub fn run(options: &Run) -> Result<(), Failure> {
     let job = up::start(&options.up, true, options.save.as_deref())?;
     let code = match execute(options, &job.directory) {
@@ -30,11 +30,28 @@ pub fn run(options: &Run) -> Result<(), Failure> {
     if let Some(target) = &options.save {
         save::run(&job.directory, target)?;
     }
+
+    let failed = |failure| down::Stopped {
+        incomplete_hosts: vec!["any host".into()],
+        cleanup: Err(failure),
+    };
+    let stopped = down::stop_started_job(&job).unwrap_or_else(failed);
     // A cleanup failure does not change the exit code.
-    if let Err(failure) = down::stop_started_job(&job) {
+    if let Err(failure) = stopped.cleanup {
         print_status("dfs", &failure.to_string());
     }
-    if code == 0 { Ok(()) } else { Err(Failure::Reported(code)) }
+
+    if code != 0 {
+        return Err(Failure::Reported(code));
+    }
+    // Only mounts buffer changes.
+    if options.up.start.no_mount || stopped.incomplete_hosts.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "the command succeeded, but changes made on {} may be lost; check its results",
+        stopped.incomplete_hosts.join(", ")
+    )))
 }
 
 /// Runs the command, forwarding signals to it.

@@ -265,6 +265,10 @@ impl StateDir {
         [self.processes(NODE), self.processes(MOUNT)].concat()
     }
 
+    pub fn mount_processes(&self) -> Vec<u32> {
+        self.processes(MOUNT)
+    }
+
     /// Returns the PIDs of the `program` processes that have this job's secret file as an argument.
     fn processes(&self, program: &str) -> Vec<u32> {
         pids().filter(|&pid| self.is_ours(pid, program)).collect()

@@ -1,5 +1,4 @@
-//! Tests that lost buffered changes fail a directory fsync under their own quota, but not under
-//! other quotas.
+//! Tests which calls report lost changes.
 
 use super::*;
 
@@ -39,8 +38,30 @@ pub fn sync_fails(world: &mut World, ino: InodeId) -> bool {
     world.call(Request::Sync { ino, handle: None, directory: true }) != Reply::Done
 }
 
+pub fn create_fails(world: &mut World, parent: InodeId) -> bool {
+    let (name, kind) = (world.last_token.to_string().into(), NewKind::File);
+    let reply = world.call(Request::MakeNode { parent, name, kind, mode: 0o644, umask: 0 });
+    !matches!(reply, Reply::Entry(_))
+}
+
+pub fn move_entry(
+    world: &mut World,
+    from_parent: InodeId,
+    name: &str,
+    to_parent: InodeId,
+) -> Reply {
+    world.call(Request::Rename {
+        from_parent,
+        from_name: name.into(),
+        to_parent,
+        to_name: name.into(),
+        mode: dfs_proto::wire::namespace::RenameMode::Replace,
+        leaves_whiteout: false,
+    })
+}
+
 #[test]
-fn session_loss_is_reported_once_in_each_affected_quota() {
+fn session_loss_is_reported_once_in_each_directory_above() {
     let world = &mut caching_world(1);
     let [data, names, clean] = ["data", "names", "clean"].map(|name| make_quota(world, name));
     let below_data = make(world, data, "below", NewKind::Directory);
@@ -55,10 +76,10 @@ fn session_loss_is_reported_once_in_each_affected_quota() {
         "the unflushed mkdir is lost with the session"
     );
     assert!(!sync_fails(world, clean));
-    for ino in [ROOT, below_data, names] {
+    for ino in [ROOT, data, names, below_names] {
         assert_eq!([sync_fails(world, ino), sync_fails(world, ino)], [true, false], "{ino}");
     }
-    assert!(!sync_fails(world, data));
+    assert!(!sync_fails(world, below_data));
 }
 
 #[test]
@@ -74,6 +95,47 @@ fn other_quotas_do_not_consume_a_failed_commit() {
         assert!(!sync_fails(world, clean));
         assert_eq!(world.mounts[0].lost_changes(), Some(Status::RightLost));
         assert!(sync_fails(world, directory));
+        assert_eq!(sync_fails(world, ROOT), is_under_quota);
         assert_eq!(world.mounts[0].lost_changes(), None);
+    }
+}
+
+#[test]
+fn loss_during_a_flush_fails_only_the_directories_above_it() {
+    let world = &mut caching_world(1);
+    let [job, clean] = ["job", "clean"].map(|name| make(world, ROOT, name, NewKind::Directory));
+    buffer_write(world, job);
+    world.commit_error = Some(Status::RightLost);
+
+    assert_eq!([clean, job, job].map(|ino| sync_fails(world, ino)), [false, true, false]);
+}
+
+#[test]
+fn failed_commit_is_reported_once_to_each_open_descriptor() {
+    let world = &mut caching_world(1);
+    let (first, Attributes { ino, .. }) = world.create("f");
+    let second = world.open(ino, true);
+    world.write(ino, first, 0, b"lost", WriteKind::At);
+    world.commit_error = Some(Status::RightLost);
+
+    assert!(!world.sync(ino, second));
+    let later = world.open(ino, true);
+    let synced = [later, second, first, first].map(|handle| world.sync(ino, handle));
+    assert_eq!(synced, [true, true, false, true]);
+}
+
+#[test]
+fn loss_follows_a_rename() {
+    for moves_directory in [true, false] {
+        let world = &mut caching_world(1);
+        let [job, done] = ["job", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));
+        buffer_write(world, job);
+        world.lose_session();
+        assert!(!sync_fails(world, done));
+
+        let (parent, name) = if moves_directory { (ROOT, "job") } else { (job, "f") };
+        assert_eq!(move_entry(world, parent, name, done), Reply::Error(Status::SessionGone));
+        assert_eq!(move_entry(world, parent, name, done), Reply::Done);
+        assert_eq!([done, done].map(|ino| sync_fails(world, ino)), [true, false]);
     }
 }

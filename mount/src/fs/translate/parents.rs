@@ -1,0 +1,155 @@
+//! Remembers the directories in which the kernel has found each inode, so that a loss can be
+//! reported there. The cluster cannot be asked: it does not know a file whose creation was lost.
+
+use std::collections::BTreeSet;
+
+use dfs_proto::internal::IdMap;
+use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
+
+use crate::fs::ledger::{Entry, Link};
+
+/// Maximum number of remembered hard links per file.
+const KNOWN_LINKS_MAX: usize = 256;
+/// Stands for the directories of all further links.
+pub(super) const UNKNOWN: InodeId = InodeId(0);
+
+/// The links of the inodes that the kernel holds, or that have buffered changes. A removed link
+/// stays, because its removal may be lost.
+#[derive(Debug, Default)]
+pub(crate) struct Parents {
+    links: BTreeSet<Link>,
+    /// The newest link of each entry. A rename request does not name its inodes.
+    by_entry: IdMap<Entry, InodeId>,
+    /// Inodes that the kernel has forgotten, but whose links were still needed.
+    forgotten: BTreeSet<InodeId>,
+    /// The size of `forgotten` at which it is checked again.
+    prune_at: usize,
+}
+
+impl Parents {
+    pub fn links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
+        let entry = Entry { directory: UNKNOWN, name_hash: 0 };
+        let first = Link { ino, entry, is_directory: false };
+        self.links.range(first..).copied().take_while(move |link| link.ino == ino)
+    }
+
+    pub fn inode_at(&self, entry: Entry) -> Option<InodeId> {
+        self.by_entry.get(&entry).copied()
+    }
+
+    pub fn is_directory(&self, ino: InodeId) -> bool {
+        ino == ROOT || self.links_of(ino).any(|link| link.is_directory)
+    }
+
+    pub fn directories(&self) -> impl Iterator<Item = InodeId> {
+        self.links.iter().filter(|link| link.is_directory).map(|link| link.ino)
+    }
+
+    /// Records the result of a lookup, listing or creation. Returns whether the link is new.
+    pub fn on_found(&mut self, entry: Entry, found: &Attributes) -> bool {
+        let ino = found.ino;
+        if self.by_entry.get(&entry) == Some(&ino) {
+            return false;
+        }
+
+        let is_directory = found.kind == FileKind::Directory;
+        if is_directory || found.links <= 1 {
+            self.remove_inode(ino);
+        } else if self.links_of(ino).count() >= KNOWN_LINKS_MAX {
+            let entry = Entry { directory: UNKNOWN, name_hash: 0 };
+            return self.links.insert(Link { ino, entry, is_directory });
+        }
+        self.insert(Link { ino, entry, is_directory });
+        true
+    }
+
+    /// Records that the inode is a directory. The kernel may have looked it up through an earlier
+    /// process, in which case only the root is known to be above it.
+    pub fn on_directory_used(&mut self, ino: InodeId) {
+        if !self.is_directory(ino) {
+            let entry = Entry { directory: ROOT, name_hash: 0 };
+            self.links.insert(Link { ino, entry, is_directory: true });
+        }
+    }
+
+    pub fn insert(&mut self, link: Link) {
+        self.links.insert(link);
+        self.by_entry.insert(link.entry, link.ino);
+    }
+
+    /// Removes the link of an entry that is being renamed.
+    pub fn take(&mut self, entry: Entry) -> Option<Link> {
+        let ino = self.by_entry.remove(&entry)?;
+        let link = self.links_of(ino).find(|link| link.entry == entry)?;
+        self.links.take(&link)
+    }
+
+    /// Drops the links of an inode that the kernel has forgotten, once they are not needed.
+    pub fn forget(&mut self, ino: InodeId, is_needed: impl Fn(InodeId) -> bool) {
+        if !is_needed(ino) {
+            return self.remove_inode(ino);
+        }
+
+        self.forgotten.insert(ino);
+        if self.forgotten.len() >= self.prune_at {
+            let unneeded = self.forgotten.iter().copied().filter(|ino| !is_needed(*ino));
+            for ino in Vec::from_iter(unneeded) {
+                self.forgotten.remove(&ino);
+                self.remove_inode(ino);
+            }
+            self.prune_at = 2 * self.forgotten.len();
+        }
+    }
+
+    pub fn check_invariants(&self) {
+        for (entry, ino) in &*self.by_entry {
+            assert!(self.links_of(*ino).any(|link| link.entry == *entry), "{ino} lacks {entry:?}");
+        }
+    }
+
+    fn remove_inode(&mut self, ino: InodeId) {
+        loop {
+            let Some(link) = self.links_of(ino).next() else { return };
+            self.links.remove(&link);
+            if self.by_entry.get(&link.entry) == Some(&ino) {
+                self.by_entry.remove(&link.entry);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::translate::test_attributes;
+
+    fn find(parents: &mut Parents, name: usize, ino: InodeId, links: u32) {
+        let file = Attributes { ino, links, ..test_attributes() };
+        parents.on_found(Entry::new(ROOT, &name.to_le_bytes()), &file);
+        parents.check_invariants();
+    }
+
+    #[test]
+    fn links_beyond_the_limit_are_unknown() {
+        let (mut parents, ino) = (Parents::default(), InodeId(7));
+        for count in 1..KNOWN_LINKS_MAX + 3 {
+            find(&mut parents, count, ino, 1000);
+
+            let has_unknown = parents.links_of(ino).any(|link| link.entry.directory == UNKNOWN);
+            assert_eq!(has_unknown, count > KNOWN_LINKS_MAX);
+            assert_eq!(parents.links.len(), count.min(KNOWN_LINKS_MAX + 1));
+        }
+    }
+
+    #[test]
+    fn forgotten_inodes_stay_only_while_needed() {
+        let mut parents = Parents::default();
+        for number in 10..1000 {
+            find(&mut parents, number as usize, InodeId(number), 1);
+            parents.forget(InodeId(number), |ino| ino.0 + 5 > number);
+
+            assert_eq!(parents.links_of(InodeId((number - 4).max(10))).count(), 1);
+            assert!(parents.links.len() <= 10);
+        }
+    }
+}
