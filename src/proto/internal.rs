@@ -19,7 +19,8 @@ pub use crate::posix::xattr_rules::{
 use crate::time::Time;
 pub use crate::wire::backlog::{BACKLOG_SINCE, avoidable_bytes, avoidable_bytes_in};
 pub use crate::wire::conditional_write::{
-    REWRITES_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range, scattered_digest,
+    REWRITES_SINCE, SEALED_SLOTS_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range,
+    scattered_digest,
 };
 use crate::wire::handshake::SessionToken;
 use crate::wire::message::Request;

@@ -74,12 +74,18 @@ impl Slot {
         let inline_kept =
             (end / limits::COMPACTION_INLINE_SHARE).max(limits::INLINE_KEPT_BYTES_MAX as u64);
         let extents = self.extents().len();
-        // Compact if there is too much inline data. With many extents, compact only if that removes
-        // enough of them or if reading takes many chunk requests. The extent count alone is not a
-        // reason, because extents separated by holes cannot be merged.
-        self.inline_bytes() > inline_kept
-            || extents > limits::COMPACTION_EXTENTS_MIN
-                && (extents >= limits::COMPACTION_EXTENTS_MIN + self.extents_after_compaction()
-                    || self.chunk_runs() > limits::COMPACTION_EXTENTS_MIN)
+        let may_be_sealed = extents > limits::COMPACTED_EXTENTS_MAX;
+        if self.inline_bytes() > inline_kept || may_be_sealed {
+            return true;
+        }
+        if extents <= limits::COMPACTION_EXTENTS_MIN {
+            return false;
+        }
+
+        // The extent count alone is not a reason, because extents separated by holes cannot be
+        // merged.
+        let merges_many =
+            extents >= limits::COMPACTION_EXTENTS_MIN + self.extents_after_compaction();
+        merges_many || self.chunk_runs() > limits::COMPACTION_EXTENTS_MIN
     }
 }

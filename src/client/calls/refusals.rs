@@ -98,6 +98,11 @@ impl Stall {
         Stall { waited_for_space, ..Stall::default() }
     }
 
+    /// Called when another client has done what this call was waiting for. The call stays refused.
+    pub(crate) fn on_others_progress(&mut self) {
+        *self = Stall { refusals: self.refusals.min(1), ..Stall::default() };
+    }
+
     /// Counts a refusal, and logs and returns the decision.
     pub(crate) fn on_refused(
         &mut self,

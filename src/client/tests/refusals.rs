@@ -40,6 +40,23 @@ fn only_unknown_outcomes_take_the_whole_timeout() {
     }
 }
 
+/// Other clients may have appended whole slots since this one last wrote.
+#[test]
+fn refused_append_compacts_the_slot_at_the_current_end() {
+    let mut world = World::new();
+    world.write(WriteAt::End, b"first").unwrap();
+    world.files.get_mut(&INO).unwrap().size = 3 * limits::SLOT_BYTES + 5;
+    world.refusals = vec![Status::Busy];
+
+    world.write(WriteAt::End, b"second").unwrap();
+
+    let queried = world.log.iter().find_map(|(_, request)| match request {
+        Request::Query(Query::Extents { range, .. }) => Some(range.offset),
+        _ => None,
+    });
+    assert_eq!(queried, Some(3 * limits::SLOT_BYTES));
+}
+
 #[test]
 fn sync_reports_lack_of_space_long_before_the_timeout() {
     let (mut world, ino) = World::with_file();

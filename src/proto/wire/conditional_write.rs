@@ -13,6 +13,8 @@ pub const WRITE_IF_SINCE: Level = Level::new(27);
 /// First protocol level at which a full cluster refuses only permanent growth, and clients use
 /// `WriteCondition::Rewrite` and `Request::PutGranted` for the rest.
 pub const REWRITES_SINCE: Level = Level::new(27);
+/// First protocol level at which a fragmented slot takes no changes until it is compacted.
+pub const SEALED_SLOTS_SINCE: Level = Level::new(29);
 
 /// The range that the patches cover. `None` unless they are adjacent and within one slot.
 pub fn replaced_range(patches: &[Patch]) -> Option<ByteRange> {

@@ -642,6 +642,43 @@ fn compaction_fails_if_too_many_extents_remain() {
 }
 
 #[test]
+fn fragmented_slot_is_sealed_while_it_can_be_compacted() {
+    let overwrite = |world: &mut World, ino| world.write(ino, WriteAt::Offset(2000), b"y").err();
+    let sealed = || {
+        let mut world = World::new();
+        let ino = world.file("a");
+        world.write_chunk(ino, 0, large(1)).unwrap();
+        for at in 1..=limits::COMPACTED_EXTENTS_MAX as u64 / 2 {
+            world.write(ino, WriteAt::Offset(2000 * at), b"x").unwrap();
+        }
+        assert_eq!(overwrite(&mut world, ino), None, "older levels seal nothing");
+        world.raise_level();
+        assert_eq!(overwrite(&mut world, ino), Some(Status::Busy));
+        (world, ino)
+    };
+
+    let (mut world, ino) = sealed();
+    assert_eq!(world.allocate(ino, 2000, 1, AllocateMode::Punch), Err(Status::Busy));
+    assert_eq!(world.copy((ino, 0), (ino, 2000), 1), Err(Status::Busy));
+    world.compact(ino, large(2)).unwrap();
+    assert_eq!(overwrite(&mut world, ino), None);
+
+    let (mut world, ino) = sealed();
+    world.write(ino, WriteAt::Offset(2000), &[1; 2001]).expect("it removes enough extents");
+
+    let (mut world, ino) = sealed();
+    for node in [1, 2] {
+        world.report_loss(node, (large(1).hash, large(1).upload_id));
+    }
+    assert_eq!(overwrite(&mut world, ino), None, "lost data cannot be compacted");
+
+    let (mut world, ino) = sealed();
+    let ballast = world.file("ballast");
+    (0..).find(|slot| world.reserve(ballast, slot * SLOT, SLOT).is_err());
+    assert_eq!(overwrite(&mut world, ino), None, "a compaction may not fit");
+}
+
+#[test]
 fn compaction_preserves_holes() {
     let mut world = World::new();
     let ino = world.file("a");

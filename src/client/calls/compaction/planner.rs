@@ -12,7 +12,7 @@
 //! **Timing.** A concurrent write makes a compaction fail, so each attempt waits for writes to
 //! stop. A slot with many small writes is compacted as soon as its writer pauses. Other slots must
 //! be idle for a few seconds. If the writer never pauses, the whole slot may stay inline until it
-//! has too many extents, and then one write waits for the compaction.
+//! has too many extents, and then all writes to it wait for the compaction.
 //!
 //! **Shared files.** All writers of a slot would compact it at the same time, and all but one in
 //! vain. Gaps in the file's data version show a client that others write too. The append that fills
@@ -118,8 +118,7 @@ type SlotKey = (InodeId, u64);
 pub(crate) struct CompactionPlanner {
     pub(crate) overwrites: Overwrites,
     counts: BTreeMap<SlotKey, WriteStats>,
-    /// File sizes as of the last write. They identify the slot to compact when an append is
-    /// refused.
+    /// File sizes as of the last write.
     sizes: BTreeMap<InodeId, u64>,
     sharing: BTreeMap<InodeId, Sharing>,
     /// The compactions that calls wait for.
@@ -303,7 +302,7 @@ impl CompactionPlanner {
     }
 
     /// The file's size as a write last reported it.
-    pub(crate) fn size(&self, ino: InodeId) -> Option<u64> {
+    fn size(&self, ino: InodeId) -> Option<u64> {
         self.sizes.get(&ino).copied()
     }
 

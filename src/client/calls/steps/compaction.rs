@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::internal::SEALED_SLOTS_SINCE;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::wire::message::Request;
@@ -78,6 +79,11 @@ impl DataPath {
         id: CallId,
         result: Result<(), Status>,
     ) -> Finished {
+        // A sealed slot can only have lost to another client's compaction, which is as good.
+        if result == Err(Status::Conflict) && cluster.level() >= SEALED_SLOTS_SINCE {
+            self.table.stall_mut(id)?.on_others_progress();
+        }
+
         match &mut self.table.get_mut(id)?.work {
             Work::Write(write) => {
                 let step = write.on_compacted(result);

@@ -558,8 +558,7 @@ impl Write {
                 // The leader does not say which slot has too many extents, so compact each in turn.
                 // A slot that does not need it costs one query.
                 self.slots_to_compact = part.changed_slots();
-                let last = planner.size(self.ino).map(|size| size / limits::SLOT_BYTES);
-                WriteStep::Compact(self.slots_to_compact.pop().or(last))
+                WriteStep::Compact(self.slots_to_compact.pop())
             }
             Remedy::UseChunks => {
                 planner.on_inline_full(now);

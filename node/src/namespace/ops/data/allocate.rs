@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::REWRITES_SINCE;
+use dfs_proto::internal::{REWRITES_SINCE, SEALED_SLOTS_SINCE};
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::status::Status;
@@ -18,7 +18,7 @@ use dfs_proto::wire::namespace::{AllocateMode, OpReply};
 use super::plan::{Plan, by_slot};
 use crate::namespace::ops::chunks::{ChargeChange, Claims};
 use crate::namespace::state::Namespace;
-use crate::namespace::tables::{Content, File, References};
+use crate::namespace::tables::{Content, File, References, Slot};
 
 /// Approximate record size of a fully preallocated slot (a 1 MiB section of a file).
 const RESERVED_SLOT_BYTES: u64 = 208;
@@ -162,8 +162,8 @@ impl Namespace {
             }
             let from = offset.max(base) - base;
             let until = (end - base).min(limits::SLOT_BYTES);
-            let too_full =
-                stored.extents_after_splice(from as u32, until as u32) > limits::SLOT_EXTENTS_MAX;
+            let extents = stored.extents_after_splice(from as u32, until as u32);
+            let too_full = !self.allows_extents(plan, index, extents);
             visits += 1 + stored.extents().len();
             // A slot with too many extents needs compaction, but on `Busy` the client compacts only
             // the first slot of its range. If this is a later slot, report progress up to the slot
@@ -198,35 +198,74 @@ impl Namespace {
             if !plan.slots.is_empty() && visits > limits::COMMAND_VISITS_MAX {
                 return Ok(index * limits::SLOT_BYTES);
             }
+
             let is_first = plan.slots.is_empty();
-            self.plan_slot(plan, index);
-            let before = plan.slots[&index].clone();
-            let extents = plan.change_slot(index, |slot, references| {
-                // Collect the chunk reference changes separately, because they are discarded if the
-                // slot ends up with too many extents.
-                let mut changes = References::new();
+            let first_page = from - from % pages::PAGE_BYTES as u32;
+            // Reserve whole pages, because `st_blocks` counts whole pages.
+            let end_page = until.next_multiple_of(pages::PAGE_BYTES as u32);
+            let fits = self.try_preallocate(plan, index, |slot, references| {
                 if zero {
-                    slot.splice(from, until, Some(Content::Reserved), &mut changes);
+                    slot.splice(from, until, Some(Content::Reserved), references);
                 }
-                // Reserve whole pages, because `st_blocks` counts whole pages.
-                let (first_page, end_page) = pages::touched(u64::from(from), u64::from(until));
-                let [from, until] =
-                    [first_page, end_page].map(|page| (page * pages::PAGE_BYTES) as u32);
-                slot.reserve(from, until, &mut changes);
-                let extents = slot.extents().len();
-                if extents <= limits::SLOT_EXTENTS_MAX {
-                    changes
-                        .into_iter()
-                        .for_each(|(hash, change)| *references.entry(hash).or_default() += change);
-                }
-                extents
+                slot.reserve(first_page, end_page, references);
             });
-            if extents > limits::SLOT_EXTENTS_MAX {
-                plan.slots.insert(index, before);
-                return if is_first { Err(Status::Busy) } else { Ok(index * limits::SLOT_BYTES) };
+            if fits {
+                continue;
             }
-            self.plan_preallocated(plan, index);
+
+            let base = index * limits::SLOT_BYTES;
+            if !is_first {
+                return Ok(base);
+            }
+            if zero || self.level() < SEALED_SLOTS_SINCE {
+                return Err(Status::Busy);
+            }
+            let reached = self.reserve_some_holes(plan, index, from, until).ok_or(Status::Busy)?;
+            return Ok(base + u64::from(reached));
         }
         Ok(end)
+    }
+
+    /// Each hole takes an extent, so a range may not fit although its slot is not yet sealed, and
+    /// other writers could defeat its compaction. This reserves no more holes than a write has
+    /// patches, and returns the offset reached within the slot.
+    fn reserve_some_holes(
+        &self,
+        plan: &mut Plan,
+        index: u64,
+        from: u32,
+        until: u32,
+    ) -> Option<u32> {
+        let starts = plan.slots[&index].extents().iter().map(|extent| extent.start);
+        let within = starts.filter(|start| from < *start && *start < until);
+        let reached = within.take(limits::WRITE_PATCHES_MAX).last()?;
+
+        let first_page = from - from % pages::PAGE_BYTES as u32;
+        self.try_preallocate(plan, index, |slot, references| {
+            slot.reserve(first_page, reached, references)
+        })
+        .then_some(reached)
+    }
+
+    /// Plans a preallocation in one slot. Returns false if it would leave too many extents.
+    fn try_preallocate(
+        &self,
+        plan: &mut Plan,
+        index: u64,
+        change: impl FnOnce(&mut Slot, &mut References),
+    ) -> bool {
+        let mut slot = self.plan_slot(plan, index).clone();
+        let mut references = References::new();
+        change(&mut slot, &mut references);
+        if !self.allows_extents(plan, index, slot.extents().len()) {
+            return false;
+        }
+
+        plan.slots.insert(index, slot);
+        for (hash, change) in references {
+            *plan.references.entry(hash).or_default() += change;
+        }
+        self.plan_preallocated(plan, index);
+        true
     }
 }

@@ -247,6 +247,10 @@ impl Namespace {
             return Err(Stop::WorkLimit);
         }
         let extents = self.plan_slot(progress.plan, index).extents_after_splice(from, until);
-        if extents > limits::SLOT_EXTENTS_MAX { Err(Stop::Fragmented) } else { Ok(()) }
+        if self.allows_extents(progress.plan, index, extents) {
+            Ok(())
+        } else {
+            Err(Stop::Fragmented)
+        }
     }
 }

@@ -9,6 +9,7 @@ mod allocate;
 mod conditional;
 mod copy;
 mod plan;
+mod sealed_slots;
 mod seek;
 mod truncate;
 
@@ -16,6 +17,7 @@ pub(in crate::namespace) use copy::CopyRange;
 pub(in crate::namespace) use plan::Purpose;
 
 use dfs_proto::cluster::capacity::writeback_charge;
+use dfs_proto::internal::SEALED_SLOTS_SINCE;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -105,22 +107,28 @@ impl Namespace {
     ) -> Result<(u64, Attributes), Status> {
         let mut plan = Plan::new(ino, &self.file(ino)?);
         plan.purpose = context.purpose;
-        let patches_max = match plan.purpose {
-            Purpose::Rewrite | Purpose::Split => limits::SLOT_EXTENTS_MAX,
-            _ => limits::WRITE_PATCHES_MAX,
-        };
+        let is_rewrite = matches!(plan.purpose, Purpose::Rewrite | Purpose::Split);
+        let patches_max =
+            if is_rewrite { limits::SLOT_EXTENTS_MAX } else { limits::WRITE_PATCHES_MAX };
         if patches.is_empty() || patches.len() > patches_max {
             return Err(Status::InvalidArgument);
         }
         if context.writeback.is_some() && self.store.writer(ino) != Some(session) {
             return Err(Status::RightLost);
         }
+
         let claims = collect_claims(claims, session)?;
+        let old_size = plan.file.size;
         let mut first = None;
         for patch in patches {
             let offset = self.plan_patch(&mut plan, patch, &claims)?;
             first.get_or_insert(offset);
         }
+        // A rewrite takes the place of a compaction, and a journal entry cannot wait for one.
+        if !is_rewrite && !context.is_journaled {
+            self.check_seals(&plan, patches, old_size)?;
+        }
+
         // Writeback uses the space that the client reserved when it buffered the write. If the
         // reservation is too small, the commit is checked like any other write. A commit that
         // writes only holes counts as one byte, so that an empty reservation does not cover it.
@@ -183,23 +191,31 @@ impl Namespace {
         claims: &[ChunkClaim],
     ) -> Result<OpReply, Status> {
         let file = self.file(at.ino)?;
-        // Do not compact while another session holds the write delegation. That session relies on
-        // its cached layout, and its next commit will probably change the slot anyway.
-        if self.store.writer(at.ino).is_some_and(|writer| writer != session) {
-            return Err(Status::Conflict);
-        }
+        let mut plan = Plan::new(at.ino, &file);
+        plan.purpose = Purpose::Compaction;
         // A truncated slot may still be stored. Treat such a slot as missing.
         let visible = self
             .store
             .slot(at.ino, at.index)
             .filter(|slot| !file.is_slot_truncated(at.index, slot.created_layout));
-        let old = visible.filter(|slot| slot.version == at.version).ok_or(Status::Conflict)?;
+        let old = visible.ok_or(Status::Conflict)?;
+        let is_full = old.extents().len() > limits::COMPACTED_EXTENTS_MAX;
+        let is_sealed = self.is_sealed(&plan, at.index);
+
+        // Another session with the write delegation would have to reload its cached layout, and
+        // will probably change the slot anyway. Only a sealed slot cannot wait for it.
+        let is_delegated = self.store.writer(at.ino).is_some_and(|writer| writer != session);
+        let must_yield = is_delegated && !is_sealed;
+        if must_yield || old.version != at.version {
+            // A client takes `Conflict` for progress, which a full slot makes only if it is sealed.
+            let may_starve = is_full && !is_sealed && self.level() >= SEALED_SLOTS_SINCE;
+            return Err(if may_starve { Status::Busy } else { Status::Conflict });
+        }
         if patches.len() > limits::SLOT_EXTENTS_MAX || !covers(patches, &old, at.index, file.size) {
             return Err(Status::InvalidArgument);
         }
+
         let claims = collect_claims(claims, session)?;
-        let mut plan = Plan::new(at.ino, &file);
-        plan.purpose = Purpose::Compaction;
         self.plan_slot(&mut plan, at.index);
         plan.change_slot(at.index, |slot, references| {
             slot.splice(0, limits::SLOT_BYTES as u32, None, references)
@@ -226,7 +242,6 @@ impl Namespace {
         }
         // A full slot takes no more writes, so a session with a reservation may have buffered
         // writes that wait for this compaction.
-        let is_full = old.extents().len() > limits::COMPACTED_EXTENTS_MAX;
         if is_full && self.level() >= AWAITED_COMPACTION_SINCE {
             plan.waiting_reservation = self.reserved(session);
         }
