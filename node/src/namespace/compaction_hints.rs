@@ -78,7 +78,7 @@ impl Slot {
         if self.inline_bytes() > inline_kept || may_be_sealed {
             return true;
         }
-        if extents <= limits::COMPACTION_EXTENTS_MIN {
+        if extents <= limits::COMPACTION_EXTENTS_MIN || self.is_in_long_pieces() {
             return false;
         }
 
@@ -87,5 +87,14 @@ impl Slot {
         let merges_many =
             extents >= limits::COMPACTION_EXTENTS_MIN + self.extents_after_compaction();
         merges_many || self.chunk_runs() > limits::COMPACTION_EXTENTS_MIN
+    }
+
+    /// Whether nearly all extents come from writes that were too long to be inline. A slot has at
+    /// most 64 of those, whose records cost far less than uploading them again.
+    fn is_in_long_pieces(&self) -> bool {
+        let is_short = |it: &&SlotExtent| it.length as usize <= limits::INLINE_WRITE_BYTES_MAX;
+        let short = self.extents().iter().filter(is_short).count();
+        // Without chunks, there is nothing to upload again.
+        short < limits::COMPACTION_EXTENTS_MIN && self.chunks().next().is_some()
     }
 }

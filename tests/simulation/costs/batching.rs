@@ -96,19 +96,26 @@ fn write_throughs_that_do_not_fit_together_fail_separately() {
 }
 
 /// Twelve clients write `rounds` records each to one file, at the position that `at` returns for
-/// the bytes so far. Returns the uploads as a percentage of the replicas, and the remaining
-/// extents.
-fn write_together(record: usize, rounds: usize, at: fn(u64) -> WriteAt) -> (u64, usize) {
+/// the bytes so far. Each write also repeats `overlap` bytes of the previous record. Returns the
+/// uploads as a percentage of the replicas, and the remaining extents.
+fn write_together(
+    record: usize,
+    overlap: usize,
+    rounds: usize,
+    at: fn(u64) -> WriteAt,
+) -> (u64, usize) {
     let mut cluster = Cluster::new(5, 3);
     let writers = Vec::from_iter((0..12).map(|_| cluster.client()));
     let (ino, _) = cluster.create(writers[0]);
-    let mut records = Vec::new();
+    let mut records: Vec<Bytes> = Vec::new();
     for _ in 0..rounds {
         let mut tokens = Vec::new();
         for writer in &writers {
             let (offset, bytes) = (records.len() * record, content(records.len() as u64, record));
-            records.push(bytes.clone());
-            tokens.push(cluster.run.send(*writer, write_call(ino, at(offset as u64), bytes)));
+            let repeated = records.last().map_or(&[][..], |previous| &previous[..overlap]);
+            let written = [&bytes[..], repeated].concat().into();
+            records.push(bytes);
+            tokens.push(cluster.run.send(*writer, write_call(ino, at(offset as u64), written)));
         }
         tokens.into_iter().for_each(|token| _ = cluster.run.wait(token).expect("a write"));
     }
@@ -126,17 +133,20 @@ fn write_together(record: usize, rounds: usize, at: fn(u64) -> WriteAt) -> (u64,
 
 #[test]
 fn one_appender_compacts_for_all() {
-    let (percent, extents) = write_together(4000, 80, |_| WriteAt::End);
+    let (percent, extents) = write_together(4000, 0, 80, |_| WriteAt::End);
     assert!(percent <= 130 && extents == 4, "{percent} %, {extents} extents");
 }
 
 /// The writers fill holes, as those that lag behind another do. The records themselves are uploaded
-/// as chunks, which makes 100 %.
+/// as chunks, which makes 100 %. Only an overlap, which adds 25 %, leaves waste to compact.
 #[test]
 fn one_interleaved_writer_compacts_for_all() {
-    let (percent, extents) =
-        write_together(47_008, 30, |done| WriteAt::Offset(359 * 47_008 - done));
-    assert!(percent <= 240 && extents <= 25, "{percent} %, {extents} extents");
+    let backwards = |done| WriteAt::Offset(359 * 47_008 - done);
+    let (percent, _) = write_together(47_008, 0, 30, backwards);
+    assert!(percent <= 101, "{percent} %");
+
+    let (percent, extents) = write_together(47_008, 47_008 / 4, 30, backwards);
+    assert!(percent <= 280 && extents <= 25, "{percent} %, {extents} extents");
 }
 
 #[test]

@@ -75,16 +75,20 @@ impl Filler {
 /// Two fragmented files share their chunks, so compacting a slot would free nothing.
 #[test]
 fn readers_start_no_compactions_that_cannot_fit() {
-    const PIECE: usize = 64 << 10;
+    const PIECE: usize = (64 << 10) - TRAILER;
+    // Long pieces alone would not be worth a compaction.
+    const TRAILER: usize = 16;
     let mut reserved = Reserved::new(1);
     let cluster = &mut reserved.cluster;
     let filler = cluster.client();
     let files = [(); 2].map(|()| cluster.create(filler).0);
     let mut size = 0;
     while files.iter().all(|&ino| {
-        cluster.run.call(filler, write_call(ino, size, content(size as u64 + 2, PIECE))).is_ok()
+        [(size, PIECE), (size + PIECE, TRAILER)].into_iter().all(|(at, length)| {
+            cluster.run.call(filler, write_call(ino, at, content(at as u64 + 2, length))).is_ok()
+        })
     }) {
-        size += PIECE;
+        size += PIECE + TRAILER;
     }
     let reader = cluster.client();
     for _ in 0..3 {

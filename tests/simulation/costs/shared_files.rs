@@ -192,3 +192,24 @@ fn busy_writer_does_not_stall_preallocation() {
     job.run();
     job.check_data();
 }
+
+#[test]
+fn interleaved_records_are_uploaded_once() {
+    for cell in [limits::INLINE_WRITE_BYTES_MAX + 1, 47_008, 100_000] {
+        let mut job = Job::new(1, Matrix { cell, columns: 4, rows: MIB / cell });
+        let before = job.cluster.sent_by_all("Put").bytes;
+        for column in 0..4 {
+            let client = job.cluster.writeback_client();
+            job.add_rank(client, Change::Write, Pattern::Column, column * 3 * MILLISECOND);
+        }
+
+        job.run();
+        // Readers compact, too.
+        job.check_data();
+        job.cluster.run.run_for(15 * SECOND);
+
+        let per_replica = (job.cluster.sent_by_all("Put").bytes - before) / 2;
+        let percent = per_replica * 100 / job.expected.len() as u64;
+        assert!((95..=102).contains(&percent), "{percent} % with records of {cell} bytes");
+    }
+}

@@ -27,7 +27,10 @@ fn read_checkpoint(is_read_only: bool) -> (u64, usize) {
     let (ino, _) = cluster.create(writer);
     let bytes = content(1, RECORDS * RECORD);
     for at in (0..bytes.len()).step_by(RECORD) {
-        cluster.write(writer, ino, at as u64, &bytes.slice(at..at + RECORD));
+        // The short headers make the file worth a compaction.
+        for part in [at..at + 16, at + 16..at + RECORD] {
+            cluster.write(writer, ino, part.start as u64, &bytes.slice(part));
+        }
     }
     cluster.call(writer, Call::EndSession);
     let environment = Environment { is_read_only, ..Environment::default() };
