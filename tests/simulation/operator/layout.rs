@@ -9,7 +9,7 @@ use dfs_proto::random::Random;
 
 use super::machine::{COUNT_MAX, Settings, address};
 use super::properties::AMPLE_MEMORY;
-use crate::plan::realistic::released_level;
+use crate::plan::realistic::older_level;
 
 /// Space for about a dozen of the writers' chunks.
 const SCARCE_MEMORY: u64 = 300 << 10;
@@ -34,12 +34,12 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub fn draw(random: &mut Random) -> Self {
+    pub fn draw(seed: u64, random: &mut Random) -> Self {
         let machines = [2, 3, 3, 3, 3, 4, 4, 5][random.below(8) as usize];
         Layout {
             machines,
             replicas: if machines > 2 && random.chance(1, 8) { 3 } else { 2 },
-            level: if random.chance(1, 5) { released_level(random) } else { Level::OWN },
+            level: if random.chance(1, 5) { older_level(seed, random) } else { Level::OWN },
             listed: (0..[1, 2, 3, 3, 5][random.below(5) as usize].min(machines)).collect(),
             count_max: [1, 2, 2, COUNT_MAX][random.below(4) as usize],
             has_zones: random.chance(1, 8),

@@ -57,7 +57,7 @@ pub enum Mix {
 pub struct Operator {
     site: Site,
     mix: Mix,
-    layout: Layout,
+    pub layout: Layout,
     random: Random,
     next_machine: usize,
 }
@@ -72,7 +72,7 @@ impl Operator {
         world.caches = random.chance(2, 3);
         world.writeback = world.caches;
         world.compression = crate::world::Compression::Half;
-        let mut layout = Layout::draw(&mut random);
+        let mut layout = Layout::draw(seed, &mut random);
         layout.linger = (mix == Mix::All && random.chance(1, 2)).then_some(LINGER);
         Operator { site: Site::new(world, is_verbose), mix, layout, random, next_machine: 0 }
     }
