@@ -67,6 +67,8 @@ pub mod internal {
     };
     pub use crate::blocking::interruption::interruptible;
     pub use crate::blocking::links::{LastLink, real_path};
+    pub use crate::blocking::queries::{attributes, lookup, snapshot_directory, xattr};
+    pub use crate::blocking::removal::{Removal, RemovalError, Snapshots, Target};
     pub use crate::blocking::staged::Staged;
     pub use crate::blocking::writer::{abandon, into_file, writer};
     use crate::blocking::{Opening, Pending};

@@ -12,6 +12,7 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use dfs_client::internal::attributes;
 use dfs_client::{Call, Client, Error, ReadDir, Reply};
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::status::Status;
@@ -197,9 +198,9 @@ impl Store {
         let mut all = Vec::new();
         for mut entry in self.entries(ino)? {
             if !entry.attributes_valid {
-                match self.query(Query::Attributes { ino: entry.attributes.ino }) {
-                    Ok(QueryReply::Attributes(attributes)) => entry.attributes = attributes,
-                    Ok(_) => return Err(Status::Internal),
+                interrupt::check()?;
+                match attributes(&self.client, entry.attributes.ino) {
+                    Ok(current) => entry.attributes = current,
                     // The entry was removed after the directory was read.
                     Err(Status::NotFound | Status::Stale) => continue,
                     Err(status) => return Err(status),

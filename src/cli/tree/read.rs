@@ -30,10 +30,7 @@ pub struct Details {
 }
 
 pub fn look_up(client: &Client, parent: InodeId, name: &Name) -> Result<InodeId, Status> {
-    match client.query(Query::Lookup { parent, name: name.clone() })? {
-        QueryReply::Attributes(found) => Ok(found.ino),
-        _ => Err(Status::NotFound),
-    }
+    Ok(dfs_client::internal::lookup(client, parent, name)?.ino)
 }
 
 /// Fetches the details of each inode. Each input item holds the `attributes` and `attributes_valid`

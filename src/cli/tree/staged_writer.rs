@@ -11,7 +11,7 @@ use bytes::Bytes;
 use dfs_client::{Call, Client, Walk};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
-use dfs_proto::wire::namespace::{Op, Query, QueryReply, RenameMode};
+use dfs_proto::wire::namespace::{Op, RenameMode};
 use dfs_runtime::entropy;
 
 use super::builder::{LinkId, NewEntry, OnRefusal, TreeBuilder, cannot_create, is_refusal};
@@ -343,8 +343,7 @@ fn remove_staged(
     (parent, name): (InodeId, Name),
     mut visit: impl FnMut(Attributes),
 ) -> Result<(), Status> {
-    let lookup = Query::Lookup { parent, name: name.clone() };
-    let QueryReply::Attributes(found) = client.query(lookup)? else { return Err(Status::NotFound) };
+    let found = dfs_client::internal::lookup(client, parent, &name)?;
     visit(found);
     if found.kind != FileKind::Directory {
         return client.call(Call::Op(Op::Unlink { parent, name })).map(drop);

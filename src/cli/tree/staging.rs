@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::process;
 use std::time::Duration;
 
+use dfs_client::internal::{attributes, lookup, xattr};
 use dfs_client::{Call, Client, ReadDir, Reply};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::Needs;
@@ -20,8 +21,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::internal::library::staged_tree_name;
 use dfs_proto::wire::namespace::{
-    DirectoryEntry, LockWait, NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes,
-    SetLock,
+    DirectoryEntry, LockWait, NewKind, Op, OpReply, RenameMode, SetAttributes, SetLock,
 };
 
 use super::write;
@@ -58,10 +58,7 @@ impl<'a> StagingDir<'a> {
             created => created?,
         };
         let name = staged_tree_name();
-        let lookup = Query::Lookup { parent, name: name.clone() };
-        let QueryReply::Attributes(found) = client.query(lookup)? else {
-            return Err(Status::Malformed);
-        };
+        let found = lookup(client, parent, &name)?;
         let by_replicas = [(found.replicas.0, found.ino)].into();
         Ok(StagingDir { client, parent, name, ino: found.ino, by_replicas })
     }
@@ -162,13 +159,12 @@ fn record_target(client: &Client, staging_dir: InodeId, target: InodeId) -> Resu
 /// Returns the recorded destination, if the staging directory is complete.
 fn target_of(client: &Client, staging_dir: InodeId) -> Result<Option<InodeId>, Status> {
     let name = XattrName::new(TARGET_XATTR)?;
-    match client.query(Query::Xattr { ino: staging_dir, name }) {
-        Ok(QueryReply::Xattr(value)) => {
+    match xattr(client, staging_dir, name) {
+        Ok(Some(value)) => {
             let number = std::str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
             number.map(|number| Some(InodeId(number))).ok_or(Status::Malformed)
         }
-        Ok(_) => Err(Status::Malformed),
-        Err(Status::NoData | Status::NotFound | Status::Stale) => Ok(None),
+        Ok(None) | Err(Status::NotFound | Status::Stale) => Ok(None),
         Err(status) => Err(status),
     }
 }
@@ -198,9 +194,7 @@ fn move_entries(
 
 /// Whether `directory` contains this name with the same inode.
 fn contains_entry(client: &Client, directory: InodeId, entry: &DirectoryEntry) -> bool {
-    let query = Query::Lookup { parent: directory, name: entry.name.clone() };
-    matches!(client.query(query), Ok(QueryReply::Attributes(found))
-        if found.ino == entry.attributes.ino)
+    lookup(client, directory, &entry.name).is_ok_and(|found| found.ino == entry.attributes.ino)
 }
 
 fn lock(client: &Client, ino: InodeId) -> Result<(), Status> {
@@ -260,9 +254,9 @@ pub fn remove_abandoned(client: &Client, prefix: &[u8]) -> Result<bool, Status> 
 }
 
 fn exists(client: &Client, ino: InodeId) -> bool {
-    let found = client.query(Query::Attributes { ino });
+    let found = attributes(client, ino);
     // After errors other than `NotFound` and `Stale`, assume that the destination exists, so that
     // the staged entries are not discarded.
     !matches!(found, Err(Status::NotFound | Status::Stale))
-        && !matches!(found, Ok(QueryReply::Attributes(found)) if found.links == 0)
+        && !matches!(found, Ok(found) if found.links == 0)
 }

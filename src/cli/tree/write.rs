@@ -1,19 +1,17 @@
 //! Helpers that modify the namespace, including recursive removal. Those that return a [`Call`]
 //! only build it, so that the caller can pipeline it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use dfs_client::internal::{Removal, Snapshots, Target, attributes, snapshot_directory};
 use dfs_client::{Call, Client, ReadDir, Reply, Walk, WalkEntry};
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, Replicas};
 use dfs_proto::level::Needs;
-use dfs_proto::limits;
-use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition, XattrFlags, XattrName};
+use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, Name, Timestamp};
-use dfs_proto::wire::namespace::{
-    Fork, NewKind, Op, OpReply, Query, QueryReply, RemoveTree, RenameMode, SetAttributes, SetTime,
-};
+use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, RenameMode, SetAttributes, SetTime};
 
 use crate::pipelined::{CtrlC, pipelined};
 
@@ -88,10 +86,7 @@ pub fn set_xattr(ino: InodeId, name: XattrName, value: Bytes) -> Call {
 
 /// Returns the replica count that new files in this directory get.
 pub fn replicas_of(client: &Client, ino: InodeId) -> Result<Replicas, Status> {
-    match client.query(Query::Attributes { ino })? {
-        QueryReply::Attributes(attributes) => Ok(attributes.replicas.0),
-        _ => Err(Status::Malformed),
-    }
+    Ok(attributes(client, ino)?.replicas.0)
 }
 
 /// Sets the replica count of a directory, unless it already matches.
@@ -124,12 +119,8 @@ pub fn remove_tree(
     name: Name,
     ino: InodeId,
 ) -> Result<(), Status> {
-    let removal = RemoveTree { parent, name: name.clone(), required_owner: None };
-    match remove(client, [Op::RemoveTree(Needs(removal))]) {
-        // The cluster predates forks.
-        Err(Status::NotSupported | Status::Busy) => remove_all(client, parent, name, ino),
-        removed => removed,
-    }
+    let root = Target { parent, name, ino, path: PathBuf::new() };
+    Ok(Removal::new(client, Snapshots::RemoveAll).tree(root)?)
 }
 
 /// Removes a directory recursively. Ignores Ctrl-C, so that it can be used for cleanup.
@@ -153,32 +144,8 @@ pub fn remove_all_except(
     path: &Path,
     is_protected: &dyn Fn(&Path, bool) -> bool,
 ) -> Result<(), Status> {
-    // The directories to remove at each depth. `None` stands for one that is kept.
-    let mut rmdirs = vec![vec![Some(Op::Rmdir { parent, name })]];
-    let mut unlinks = Vec::new();
-    let mut walk = Walk::new(client, ino);
-    while let Some(next) = walk.next() {
-        let WalkEntry { parent, path: relative, entry, .. } = next?;
-        let is_directory = entry.attributes.kind == FileKind::Directory;
-        let depth = relative.components().count();
-        if is_protected(&path.join(&relative), is_directory) {
-            walk.skip_subtree();
-            // The walk is depth-first, so the last directory at each lower depth is an ancestor.
-            let ancestors = rmdirs[..depth].iter_mut().filter_map(|level| level.last_mut());
-            ancestors.for_each(|rmdir| *rmdir = None);
-        } else if is_directory {
-            rmdirs.resize(rmdirs.len().max(depth + 1), Vec::new());
-            rmdirs[depth].push(Some(Op::Rmdir { parent, name: entry.name }));
-        } else {
-            unlinks.push(Op::Unlink { parent, name: entry.name });
-        }
-        if unlinks.len() == limits::READDIR_ENTRIES_MAX {
-            remove(client, std::mem::take(&mut unlinks))?;
-        }
-    }
-    remove(client, unlinks)?;
-    // Pipelined calls can be reordered, so finish each depth before starting on its parents.
-    rmdirs.into_iter().rev().try_for_each(|level| remove(client, level.into_iter().flatten()))
+    let root = Target { parent, name, ino, path: path.into() };
+    Ok(Removal::new(client, Snapshots::Keep).tree_except(root, is_protected)?)
 }
 
 /// Whether any descendant of the directory matches `is_protected`; see [`remove_all_except`].
@@ -199,14 +166,10 @@ pub fn contains_protected(
 
 /// Whether the directory or a descendant has snapshots, which make [`remove_all`] fail.
 pub fn contains_snapshots(client: &Client, ino: InodeId) -> Result<bool, Status> {
-    let has_snapshots =
-        |parent| match client.query(Query::Lookup { parent, name: Name::snapshots() }) {
-            Ok(QueryReply::Attributes(found)) if found.xattrs.has(XattrFlags::SNAPSHOTS) => {
-                ReadDir::new(client, found.ino).next().transpose().map(|first| first.is_some())
-            }
-            Ok(_) | Err(Status::NotFound | Status::Stale) => Ok(false),
-            Err(status) => Err(status),
-        };
+    let has_snapshots = |directory| match snapshot_directory(client, directory)? {
+        Some(snapdir) => ReadDir::new(client, snapdir).next().transpose().map(|it| it.is_some()),
+        None => Ok(false),
+    };
     for next in Walk::new(client, ino) {
         let found = next?.entry.attributes;
         if found.kind == FileKind::Directory && has_snapshots(found.ino)? {

@@ -4,16 +4,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::Name;
-use dfs_proto::wire::namespace::{Op, Query, RemoveTree, SetAttributes, SetTime};
+use dfs_proto::wire::namespace::{Op, Query, SetAttributes, SetTime};
 
 use super::error::{Error, context, failure};
 use super::file::{ClientRef, File, OpenOptions};
 use super::file_system::{FileSystem, bytes};
 use super::links::LastLink;
+use super::removal::{Removal, Snapshots, Target};
 use super::staged::Staged;
 use super::{Client, NEW_FILE_MODE, Opening, Options};
 use crate::interface::Call;
@@ -54,7 +54,8 @@ pub fn remove_all(fs: &FileSystem, path: impl AsRef<Path>) -> io::Result<()> {
     let client = fs.client();
     fs.remove_with(bytes(&path), |path| {
         let context = context("remove", path);
-        if !client.metadata(path)?.is_dir() {
+        let found = client.metadata(path)?;
+        if !found.is_dir() {
             return client.remove(path);
         }
         let (parent, name) = client.parent_of(path).map_err(&context)?;
@@ -62,8 +63,9 @@ pub fn remove_all(fs: &FileSystem, path: impl AsRef<Path>) -> io::Result<()> {
         if parent.xattrs.has(XattrFlags::SNAPSHOTS) || name == Name::snapshots() {
             return client.remove_tree(path);
         }
-        let tree = RemoveTree { parent: parent.ino, name, required_owner: None };
-        client.call(Call::Op(Op::RemoveTree(Needs(tree)))).map(drop).map_err(context)
+
+        let root = Target { parent: parent.ino, name, ino: found.ino, path: PathBuf::new() };
+        Removal::new(client, Snapshots::RemoveAll).tree(root).map_err(|it| context(it.status))
     })
 }
 

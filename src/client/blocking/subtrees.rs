@@ -127,6 +127,6 @@ impl Client {
 }
 
 /// Returns the user who must own the whole subtree, or `None` if the caller is root.
-fn required_owner() -> Option<u32> {
+pub(super) fn required_owner() -> Option<u32> {
     Some(effective_ids().0).filter(|user| *user != 0)
 }

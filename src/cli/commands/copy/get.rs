@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dfs_client::internal::attributes;
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
@@ -521,9 +522,9 @@ impl Download<'_> {
 
     /// Whether the inode is still linked in the cluster.
     fn is_linked(&self, ino: InodeId) -> Result<bool, Failure> {
-        match self.client.query(Query::Attributes { ino }) {
-            Ok(QueryReply::Attributes(now)) => Ok(now.links > 0),
-            Ok(_) | Err(Status::NotFound | Status::Stale) => Ok(false),
+        match attributes(self.client, ino) {
+            Ok(now) => Ok(now.links > 0),
+            Err(Status::NotFound | Status::Stale) => Ok(false),
             Err(status) => Err(Failure::status("cannot recheck the source", status)),
         }
     }
