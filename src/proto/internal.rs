@@ -26,6 +26,10 @@ use crate::wire::handshake::SessionToken;
 use crate::wire::message::Request;
 pub use crate::wire::namespace::{ChunkExtents, WriteCondition};
 
+pub mod acl {
+    pub use crate::posix::acl::{Acl, Entry, Tag, UNDEFINED_ID};
+}
+
 pub mod mount_commands {
     pub use crate::mount_commands::*;
 }

@@ -13,7 +13,7 @@ const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const ENTRY_BYTES: usize = 8;
 /// The id of an entry that names no user or group.
-const UNDEFINED_ID: u32 = u32::MAX;
+pub const UNDEFINED_ID: u32 = u32::MAX;
 
 const READ_WRITE_EXECUTE: u16 = 0o7;
 const PERMISSIONS: u16 = 0o777;
@@ -21,7 +21,7 @@ const PERMISSIONS: u16 = 0o777;
 /// The entry type (`e_tag`), with the values of the Linux encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
-enum Tag {
+pub enum Tag {
     Owner = 0x01,
     User = 0x02,
     OwningGroup = 0x04,
@@ -31,16 +31,16 @@ enum Tag {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Entry {
-    tag: Tag,
-    permissions: u16,
-    id: u32,
+pub struct Entry {
+    pub tag: Tag,
+    pub permissions: u16,
+    pub id: u32,
 }
 
 /// A valid ACL. Its entries are, in order: owner, users, owning group, groups, mask, other. The
 /// mask is required if a user or group is named.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Acl {
+pub struct Acl {
     entries: Vec<Entry>,
 }
 
@@ -51,7 +51,7 @@ impl Tag {
             .find(|tag| *tag as u16 == number)
     }
 
-    fn is_named(self) -> bool {
+    pub fn is_named(self) -> bool {
         matches!(self, Tag::User | Tag::Group)
     }
 
@@ -105,9 +105,18 @@ impl Acl {
             && (!has_named_entries || count(Tag::Mask) == 1)
     }
 
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
     pub fn to_bytes(&self) -> Vec<u8> {
+        Acl::encode(&self.entries)
+    }
+
+    /// Encodes entries that need not form a valid ACL.
+    pub fn encode(entries: &[Entry]) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
-        for entry in &self.entries {
+        for entry in entries {
             bytes.extend_from_slice(&(entry.tag as u16).to_le_bytes());
             bytes.extend_from_slice(&entry.permissions.to_le_bytes());
             bytes.extend_from_slice(&entry.id.to_le_bytes());

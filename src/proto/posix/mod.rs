@@ -1,6 +1,6 @@
 //! POSIX rules that nodes and clients apply identically: locks, extended attributes and pages.
 
-mod acl;
+pub(crate) mod acl;
 pub mod locks;
 pub mod pages;
 pub mod xattr;

@@ -14,6 +14,7 @@
 
 use std::collections::VecDeque;
 
+use dfs_proto::internal::acl::{Acl, Entry, Tag};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, XattrFlags};
 
@@ -47,26 +48,24 @@ impl MayOpen {
         file: &Attributes,
         mode: OpenMode,
     ) -> bool {
-        // The Linux encoding: a version, and then a tag, permissions and an ID for each entry.
-        const USER: u8 = 2;
-        const OWNING_GROUP: u8 = 4;
-        const GROUP: u8 = 8;
+        let Ok(Some(acl)) = Acl::parse(acl) else { return false };
         let allows = |gid, bits| {
             let plain = Attributes { gid, mode: bits, xattrs: XattrFlags::default(), ..*file };
             (self.0)(context, &plain, mode)
         };
+
         let mut is_other = true;
-        for &[tag, _, permissions, _, id @ ..] in
-            acl.get(4..).unwrap_or_default().as_chunks::<8>().0
-        {
-            let id = if tag == OWNING_GROUP { file.gid } else { u32::from_le_bytes(id) };
+        for &Entry { tag, permissions, id } in acl.entries() {
+            let id = if tag == Tag::OwningGroup { file.gid } else { id };
             // The mode's group bits are the ACL's mask.
-            let granted = u16::from(permissions) << 3 & file.mode & 0o070;
+            let granted = permissions << 3 & file.mode & 0o070;
             match tag {
-                USER if id == context.uid => return allows(context.gid, granted),
-                OWNING_GROUP | GROUP if allows(id, granted) => return true,
+                Tag::User if id == context.uid => return allows(context.gid, granted),
+                Tag::OwningGroup | Tag::Group if allows(id, granted) => return true,
                 // The bits for others apply only to a caller who is in none of the groups.
-                OWNING_GROUP | GROUP => is_other = is_other && allows(id, file.mode & 0o007),
+                Tag::OwningGroup | Tag::Group => {
+                    is_other = is_other && allows(id, file.mode & 0o007)
+                }
                 _ => {}
             }
         }
@@ -243,6 +242,7 @@ mod tests {
             let token = harness.submit(create(false));
             find(&mut harness, found);
             let entries = [(1, 6, 0), (2, user.0, user.1), (4, 6, 0), (8, group.0, group.1)];
+            let entries = [&entries[..], &[(16, mode >> 3 & 7, 0), (32, mode & 7, 0)]].concat();
             let (id, _) = harness.expect_call();
             harness.complete_query(
                 id,

@@ -8,12 +8,13 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use dfs_proto::internal::acl::Acl;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
 use dfs_proto::types::{ByteRange, Timestamp};
 use dfs_proto::wire::namespace::NewKind;
 use tar::{EntryType, Header};
 
-use super::acl::Acl;
+use super::acl::to_text;
 use super::header::{BLOCK, padding};
 use super::pax;
 use crate::commands::copy::destination::is_marker;
@@ -160,9 +161,9 @@ fn sparse_map(ranges: &[ByteRange], size: u64) -> Vec<u8> {
 }
 
 fn xattr_record(name: &[u8], value: &[u8]) -> Vec<u8> {
-    match (name, Acl::from_xattr(value)) {
-        (ACCESS_ACL, Some(acl)) => pax::encode(b"SCHILY.acl.access", acl.to_text().as_bytes()),
-        (DEFAULT_ACL, Some(acl)) => pax::encode(b"SCHILY.acl.default", acl.to_text().as_bytes()),
+    match (name, Acl::parse(value).ok().flatten()) {
+        (ACCESS_ACL, Some(acl)) => pax::encode(b"SCHILY.acl.access", to_text(&acl).as_bytes()),
+        (DEFAULT_ACL, Some(acl)) => pax::encode(b"SCHILY.acl.default", to_text(&acl).as_bytes()),
         _ => {
             let mut key = b"SCHILY.xattr.".to_vec();
             for &byte in name {

@@ -13,7 +13,7 @@ use dfs_proto::wire::namespace::NewKind;
 use tar::EntryType;
 
 use super::accounts::{Account, Accounts};
-use super::acl::Acl;
+use super::acl;
 use super::header::{CONTINUED_FILE, DUMPED_DIRECTORY, bad_number, field_number, invalid};
 use super::pax::Records;
 use super::reader::Member;
@@ -135,7 +135,7 @@ fn xattrs(
     }
     for (key, name) in [("SCHILY.acl.access", ACCESS_ACL), ("SCHILY.acl.default", DEFAULT_ACL)] {
         let Some(text) = records.get(key) else { continue };
-        let acl = match Acl::from_text(text, accounts) {
+        let acl = match acl::from_text(text, accounts) {
             Some((acl, unknown)) if unknown.is_empty() => Some(acl),
             // The text form is unusable, but `tar --xattrs` also stored this ACL as a raw xattr
             // with numeric IDs. Keep that one.
@@ -148,7 +148,7 @@ fn xattrs(
             }
             None => None,
         };
-        found.insert(name.to_vec(), acl.as_ref().map(Acl::to_xattr));
+        found.insert(name.to_vec(), acl);
     }
     let valid = found.into_iter().filter_map(|(name, value)| {
         let xattr = XattrName::new(&name[..]).ok().zip(value);

@@ -6,11 +6,11 @@
 
 use std::rc::Rc;
 
+use dfs_proto::internal::acl::Acl;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrClass, XattrName};
 use dfs_proto::types::SET_GROUP_ID;
 use dfs_proto::wire::namespace::NewKind;
 
-use super::acl::Acl;
 use crate::store::ids_and_umask;
 use crate::tree::metadata::EntryMetadata;
 
@@ -59,7 +59,7 @@ impl Caller {
     /// Returns the mode, owner and default ACL that `mkdir` in `parent` would give a directory.
     pub fn mkdir(self, parent: &DirectoryAccess) -> DirectoryAccess {
         let set_group = parent.mode & SET_GROUP_ID;
-        let allowed = parent.default_acl.as_ref().map_or(!self.umask, |acl| acl.mode());
+        let allowed = parent.default_acl.as_ref().map_or(!self.umask, |acl| acl.apply_to_mode(0));
         DirectoryAccess {
             mode: allowed & PERMISSION_BITS | set_group,
             owner: (self.uid, if set_group == 0 { self.gid } else { parent.owner.1 }),
@@ -82,8 +82,11 @@ impl Caller {
         }
         if let Some(acl) = parent.default_acl.as_ref().filter(|_| !is_symlink && !has_acl(metadata))
         {
-            let xattr = |name, acl: &Acl| XattrName::new(name).map(|name| (name, acl.to_xattr()));
-            metadata.xattrs.extend(xattr(ACCESS_ACL, &acl.with_mode(metadata.mode)));
+            let xattr =
+                |name, acl: &Acl| XattrName::new(name).map(|name| (name, acl.to_bytes().into()));
+            let mut access = Acl::clone(acl);
+            access.change_mode(metadata.mode);
+            metadata.xattrs.extend(xattr(ACCESS_ACL, &access));
             if metadata.is_directory() {
                 metadata.xattrs.extend(xattr(DEFAULT_ACL, acl));
             }

@@ -8,13 +8,14 @@
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
+use dfs_client::internal::lookup;
 use dfs_client::{Call, Client};
+use dfs_proto::internal::acl::Acl;
 use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, Timestamp};
-use dfs_proto::wire::namespace::{Op, Query, QueryReply, RenameMode, SetAttributes, SetTime};
+use dfs_proto::wire::namespace::{Op, RenameMode, SetAttributes, SetTime};
 
-use super::acl::Acl;
 use super::permissions::{Caller, DirectoryAccess, has_acl};
 use crate::commands::copy::report::Report;
 use crate::failure::Failure;
@@ -227,9 +228,9 @@ impl<'a> Target<'a> {
             return Ok(cached.cloned());
         }
         let failed = |status| Error::status(place.display_path, status);
-        let found = match self.client.query(Query::Lookup { parent: key.0, name: key.1.clone() }) {
-            Ok(QueryReply::Attributes(found)) => found,
-            Ok(_) | Err(Status::NotFound) => return Ok(None),
+        let found = match lookup(self.client, key.0, &key.1) {
+            Ok(found) => found,
+            Err(Status::NotFound) => return Ok(None),
             Err(status) => return Err(failed(status)),
         };
         if !matches!(found.kind, FileKind::Directory | FileKind::Symlink) {
@@ -506,7 +507,7 @@ impl<'a> Target<'a> {
 fn existing_directory(Details { attributes, xattrs, .. }: &Details) -> Directory {
     let Attributes { ino, mode, uid, gid, .. } = *attributes;
     let default_acl = xattrs.iter().find(|(name, _)| name == DEFAULT_ACL);
-    let default_acl = default_acl.and_then(|(_, value)| Acl::from_xattr(value)).map(Rc::new);
+    let default_acl = default_acl.and_then(|(_, value)| Acl::parse(value).ok()?).map(Rc::new);
     let access = DirectoryAccess { mode, owner: (uid, gid), default_acl };
     Directory { handle: Parent::preexisting(ino), access }
 }
