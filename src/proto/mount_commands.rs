@@ -20,9 +20,16 @@ pub const REMOVE: &str = "system.dfs.remove";
 /// ordinary effect, for example because the mount's process was replaced in between.
 pub const OUTCOME: &str = "system.dfs.outcome";
 
-/// `ENTRIES DIRECTORIES BYTES BLOCKS` of a subtree that the caller owns entirely.
+/// `ENTRIES DIRECTORIES BYTES BLOCKS REMOVABLE` of a subtree that the caller owns entirely.
+/// `REMOVABLE` is 1 if it is known that no mode in the subtree would stop the caller's `rm -r`.
 pub const TOTALS: &str = "system.dfs.totals";
 /// `INODE ENTRIES BLOCKS ENTRIES_MAX BYTES_MAX` of the quota that applies, with `-` for no limit.
 pub const QUOTA: &str = "system.dfs.quota";
 /// Three lines: the cluster's health, the code of its worst problem if any, and a sentence.
 pub const HEALTH: &str = "system.dfs.health";
+/// The addresses of the cluster's nodes, separated by commas.
+pub const NODES: &str = "system.dfs.nodes";
+/// The `number` of the inode's [`Origin`](crate::wire::namespace::Origin).
+pub const ORIGIN: &str = "system.dfs.origin";
+/// `VERSION IS_SNAPDIR IS_PARTIAL`: the attributes of an inode that stat(2) has no fields for.
+pub const INODE: &str = "system.dfs.inode";

@@ -102,7 +102,7 @@ impl Context {
         Some(Caller {
             is_privileged: [CAP_CHOWN, CAP_DAC_OVERRIDE, CAP_FOWNER].into_iter().all(has)
                 && self.is_in_our_user_namespace(),
-            has_read_only_mount: mount_points::is_any_read_only(&table),
+            read_only_roots: mount_points::read_only_roots(&table),
             above_mount_points: mount_points::directories_above(&table)?,
         })
     }

@@ -20,9 +20,17 @@ pub(crate) fn set_device(device: &str) {
     *DEVICE.lock().expect("no holder panics") = device.into();
 }
 
-pub(super) fn is_any_read_only(table: &[MountEntry]) -> bool {
+/// The paths in the cluster of the roots of the read-only mounts. If they are too many, the
+/// cluster's root stands for them.
+pub(super) fn read_only_roots(table: &[MountEntry]) -> Vec<Vec<Name>> {
     let device = DEVICE.lock().expect("no holder panics");
-    table.iter().any(|it| it.is_read_only() && it.device() == *device)
+    let mounts = table.iter().filter(|it| it.is_read_only() && it.device() == *device);
+    let roots = BTreeSet::from_iter(mounts.map(|it| names(&it.root).unwrap_or_default()));
+    if roots.len() > DIRECTORIES_MAX { vec![Vec::new()] } else { Vec::from_iter(roots) }
+}
+
+fn names(path: &Path) -> Option<Vec<Name>> {
+    path.iter().skip(1).map(|it| Name::new(it.as_bytes()).ok()).collect()
 }
 
 /// The paths in the cluster of the visible directories that have a mount point below them. `None`
@@ -41,6 +49,5 @@ pub(super) fn directories_above(table: &[MountEntry]) -> Option<Vec<Vec<Name>>> 
             }
         }
     }
-    let names = |path: &Path| path.iter().skip(1).map(|it| Name::new(it.as_bytes()).ok()).collect();
     if own.is_empty() { None } else { directories.iter().map(|path| names(path)).collect() }
 }

@@ -119,6 +119,9 @@ impl Namespace {
                 let origins = inos.iter().map(|ino| self.origin(*ino)).collect();
                 Ok(QueryReply::Origins(Needs(origins)))
             }
+            Query::OwnerAccess(Needs(ino)) => {
+                Ok(QueryReply::OwnerAccess(Needs(self.cached_owner_access(*ino))))
+            }
             Query::Snapshots(Needs(after)) => {
                 Ok(QueryReply::Snapshots(Needs(self.list_snap_dirs(*after))))
             }

@@ -177,6 +177,7 @@ fn operation_of_query(query: &Query) -> Operation {
         }
         Query::Attributes { .. }
         | Query::Origins(_)
+        | Query::OwnerAccess(_)
         | Query::QuotaPolicies(_)
         | Query::SnapshotSizes(_)
         | Query::ReadLink { .. }

@@ -313,6 +313,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::SaveNow(_)
         | Query::Breakdown(_)
         | Query::ChunkExtents(_)
+        | Query::OwnerAccess(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),
@@ -517,6 +518,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
         | QueryReply::Quota(_)
         | QueryReply::Sought { .. }
         | QueryReply::Origins(_)
+        | QueryReply::OwnerAccess(_)
         | QueryReply::QuotaPolicies(_)
         | QueryReply::SnapshotSizes(_)
         | QueryReply::Compared(_)

@@ -22,6 +22,7 @@ use crate::types::{
     Attributes, ByteRange, ChunkHash, Cookie, Delegation, InodeId, Name, NodeId, Term, Timestamp,
     UploadId,
 };
+use crate::wire::internal::owner_access::OwnerAccess;
 
 pub use super::inode::{ChunkClaim, NewKind, RenameMode, SetAttributes, SetTime};
 
@@ -691,6 +692,9 @@ pub enum Query {
     /// `Layouts`, this neither recalls nor grants delegations.
     #[doc(hidden)]
     XattrSets(Needs<28, Vec<InodeId>>),
+    /// Returns the summary of the modes in a subtree that `Op::Measure` has cached.
+    #[doc(hidden)]
+    OwnerAccess(Needs<29, InodeId>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -870,4 +874,6 @@ pub enum QueryReply {
     ChunkExtents(Needs<27, ChunkExtents>),
     #[doc(hidden)]
     XattrSets(Needs<28, Vec<XattrSet>>),
+    #[doc(hidden)]
+    OwnerAccess(Needs<29, OwnerAccess>),
 }

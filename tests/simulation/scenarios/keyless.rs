@@ -4,14 +4,14 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use dfs_client::Call;
+use dfs_client::{Call, Reply};
 use dfs_mount::internal::Caller;
-use dfs_proto::internal::mount_commands::{FORK, REMOVE, SNAPDIR, SNAPSHOT};
+use dfs_proto::internal::mount_commands::{FORK, REMOVE, SNAPDIR, SNAPSHOT, TOTALS};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::namespace::{NewKind, Op, RenameMode};
+use dfs_proto::wire::namespace::{NewKind, Op, QueryReply, RenameMode};
 
-use crate::calls::{create, name, set_xattr};
+use crate::calls::{create, get_xattr, name, set_xattr};
 use crate::kernel::Kernel;
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
@@ -55,6 +55,24 @@ async fn clone(
     kernel.call(create(parent, entry, NewKind::Directory, 0), 1).await.map(drop)
 }
 
+/// Checks that a fork counts as removable exactly while it has no write-protected directory.
+async fn check_protection(kernel: &Kernel, fork: &str) {
+    let top = find(kernel, fork).await.unwrap();
+    let parent = kernel.walk(top, &[name("sub")]).await.unwrap();
+    let is_removable = async || match kernel.call(get_xattr(top, TOTALS.as_bytes()), 1).await {
+        Ok(Reply::Query(QueryReply::Xattr(totals))) => totals.ends_with(b" 1"),
+        other => panic!("{other:?}"),
+    };
+    assert!(is_removable().await);
+
+    let mkdir = Op::create((parent, name("protected")), NewKind::Directory, (0o500, 0), (0, 0));
+    kernel.call(Call::Op(mkdir), 1).await.unwrap();
+    assert!(!is_removable().await);
+
+    kernel.call(Call::Op(Op::Rmdir { parent, name: name("protected") }), 1).await.unwrap();
+    assert!(is_removable().await);
+}
+
 impl Tree {
     async fn write(self, kernel: Kernel) {
         let top = kernel.make(ROOT, &name(self.name), NewKind::Directory).await;
@@ -72,6 +90,10 @@ impl Tree {
         let top = find(&kernel, self.name).await.unwrap();
         let forked = clone(&kernel, FORK, top, ROOT, &format!("{}-fork", self.name)).await;
         assert_eq!(forked.err(), self.fork_error, "{}", self.name);
+
+        if self.fork_error.is_none() {
+            check_protection(&kernel, &format!("{}-fork", self.name)).await;
+        }
 
         clone(&kernel, SNAPDIR, top, top, ".snap").await.unwrap();
         let snapdir = kernel.walk(top, &[name(".snap")]).await.unwrap();
@@ -135,7 +157,15 @@ fn keyless_commands_keep_their_rules_across_a_failover() {
         let run = &mut Run::new(plan, None);
         run.form();
         let [writer, user] = [0, 1].map(|client| run.start_client(client));
-        let caller = |_: &_| Some(Caller { has_read_only_mount: true, ..Caller::default() });
+        let caller = |_: &_| {
+            // The whole cluster is also mounted read-only, and its root has a mount point.
+            let root = vec![Vec::new()];
+            Some(Caller {
+                read_only_roots: root.clone(),
+                above_mount_points: root,
+                is_privileged: false,
+            })
+        };
         run.world.mount(user).identify_callers(caller);
         run.run_for(2 * SECOND);
         for (index, tree) in (0..).zip(TREES) {

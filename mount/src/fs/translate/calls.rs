@@ -10,7 +10,7 @@ use dfs_proto::internal::IdMap;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
-use dfs_proto::wire::namespace::{Op, Query};
+use dfs_proto::wire::namespace::{Op, Query, Totals};
 
 use super::readable::ReadableCheck;
 use super::replies::ReplyKind;
@@ -135,9 +135,13 @@ pub(super) struct SubtreeCall {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum SubtreeStep {
     Owner,
+    /// Finds the directory to remove, which then is the source.
+    Victim,
     MountPoints,
     Readable,
     Op,
+    /// Adds the summary of the modes to these totals.
+    OwnerAccess(Totals),
     /// Marks this new snapshot directory.
     Mark(InodeId),
 }

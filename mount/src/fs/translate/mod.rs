@@ -23,6 +23,7 @@ mod quotas;
 mod ranges;
 mod read_only;
 mod readable;
+mod rename_guard;
 mod replies;
 mod set_id;
 mod snapshots;
@@ -464,6 +465,7 @@ impl Translator {
         let mut effect = self.calls.poll_effect()?;
         if let Effect::Reply { token, reply } = &mut effect {
             self.losses.on_reply(Token(*token), reply, &self.opens.handles);
+            self.subtrees.rename_guard.on_reply(Token(*token));
         }
         Some(effect)
     }
@@ -645,6 +647,15 @@ impl Translator {
             Request::Xattr { name, .. } if name == mount_commands::HEALTH.as_bytes() => {
                 let reply = Continuation::Reply { token, kind: ReplyKind::Health };
                 self.calls.call(reply, Call::Status(None));
+            }
+            Request::Xattr { name, .. } if name == mount_commands::NODES.as_bytes() => {
+                self.calls.call(Continuation::Reply { token, kind: ReplyKind::Nodes }, Call::Map);
+            }
+            Request::Xattr { ino, name } if name == mount_commands::ORIGIN.as_bytes() => {
+                self.calls.query(token, ReplyKind::Origin, Query::Origins(Needs(vec![ino])))
+            }
+            Request::Xattr { ino, name } if name == mount_commands::INODE.as_bytes() => {
+                self.calls.query(token, ReplyKind::Inode, Query::Attributes { ino })
             }
             Request::Xattr { ino, name } if name == mount_commands::QUOTA.as_bytes() => {
                 self.calls.query(token, ReplyKind::QuotaUsage, Query::Quota(Needs(ino)))

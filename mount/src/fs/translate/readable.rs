@@ -1,67 +1,100 @@
-//! Walks a subtree to check that a user owns all of it, and can read it without changing a mode.
+//! Checks that a subtree operation shows its caller nothing that a read-only mount protects.
+//!
+//! An owner can normally change any mode, but not through a read-only mount. Requests do not name
+//! their mount. So if any read-only mount of the caller shows the source, all modes in it must
+//! allow reading. The cluster caches a summary of them, so the size of the source does not matter.
 
-use dfs_client::Reply;
+use dfs_client::{Call, Reply};
+use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, Cookie, FileKind, InodeId};
-use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::types::{InodeId, Name, ROOT};
+use dfs_proto::wire::internal::owner_access::OwnerAccess;
+use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
 use super::replies::attributes_of;
 
-/// The walk is depth-first, so it holds at most one page of entries for each level.
+/// A source with more ancestors is assumed to be on a read-only mount.
+const ANCESTORS_MAX: u32 = 256;
+
 #[derive(Debug, Default)]
 pub(super) struct ReadableCheck {
-    owner: u32,
-    pending: Vec<Query>,
+    source: InodeId,
+    /// The roots of the read-only mounts, before and after they are looked up.
+    paths: Vec<Vec<Name>>,
+    roots: Vec<InodeId>,
+    step: Step,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+enum Step {
+    FindRoot,
+    FindParent {
+        ino: InodeId,
+        height: u32,
+    },
+    Measure,
+    ReadSummary,
+    #[default]
+    Passed,
 }
 
 impl ReadableCheck {
-    pub fn new(root: InodeId, owner: u32) -> Self {
-        ReadableCheck { owner, pending: vec![Query::Attributes { ino: root }] }
+    pub fn new(source: InodeId, read_only_roots: Vec<Vec<Name>>) -> Self {
+        let step = if read_only_roots.is_empty() { Step::Passed } else { Step::FindRoot };
+        ReadableCheck { source, paths: read_only_roots, roots: Vec::new(), step }
     }
 
     /// `None` once the check has passed.
-    pub fn next_query(&mut self) -> Option<Query> {
-        self.pending.pop()
+    pub fn next_call(&mut self) -> Option<Call> {
+        Some(match self.step {
+            Step::FindRoot => Call::Query(Query::Find(Needs(self.paths.pop()?))),
+            Step::FindParent { ino, .. } => Call::Query(Query::Attributes { ino }),
+            Step::Measure => Call::Op(Op::Measure(Needs(self.source))),
+            Step::ReadSummary => Call::Query(Query::OwnerAccess(Needs(self.source))),
+            Step::Passed => return None,
+        })
     }
 
-    pub fn on_reply(&mut self, reply: Reply) -> Result<(), Status> {
-        let Reply::Query(QueryReply::Directory { entries, end, attributes, .. }) = reply else {
-            return self.visit(&attributes_of(reply)?);
-        };
-        if !end {
-            self.list(attributes.ino, entries.last().ok_or(Status::Internal)?.cookie);
-        }
-        for entry in entries {
-            if entry.attributes_valid {
-                self.visit(&entry.attributes)?;
-            } else {
-                self.pending.push(Query::Attributes { ino: entry.attributes.ino });
+    pub fn on_result(&mut self, result: Result<Reply, Status>) -> Result<(), Status> {
+        self.step = match (self.step, result) {
+            // The mount table has an outdated path, so that mount may show anything.
+            (Step::FindRoot, Err(Status::NotFound | Status::NotDirectory)) => Step::Measure,
+            (Step::FindRoot, found) => {
+                self.roots.push(attributes_of(found?)?.ino);
+                if self.paths.is_empty() { self.climb_to(self.source, 0) } else { Step::FindRoot }
             }
-        }
-        Ok(())
-    }
-
-    fn visit(&mut self, found: &Attributes) -> Result<(), Status> {
-        // The owner's bits apply even if there is an ACL.
-        let needed = match found.kind {
-            FileKind::Directory => 0o500,
-            FileKind::File => 0o400,
-            _ => 0,
+            (Step::FindParent { height, .. }, found) => {
+                self.climb_to(attributes_of(found?)?.parent, height + 1)
+            }
+            (Step::Measure, measured) => measured.map(|_| Step::ReadSummary)?,
+            (Step::ReadSummary, summary) => {
+                if !owner_access(summary)?.allows(OwnerAccess::READ) {
+                    return Err(Status::AccessDenied);
+                }
+                Step::Passed
+            }
+            (Step::Passed, _) => unreachable!("a finished check makes no call"),
         };
-        if found.uid != self.owner {
-            return Err(Status::NotPermitted);
-        }
-        if found.mode & needed != needed {
-            return Err(Status::AccessDenied);
-        }
-        if found.is_dir() {
-            self.list(found.ino, Cookie(0));
-        }
         Ok(())
     }
 
-    fn list(&mut self, ino: InodeId, after: Cookie) {
-        // The leader limits the size of a page.
-        self.pending.push(Query::ReadDirectory { ino, after, limit: u32::MAX });
+    fn climb_to(&self, ino: InodeId, height: u32) -> Step {
+        if self.roots.contains(&ino) || height > ANCESTORS_MAX {
+            Step::Measure
+        } else if ino == ROOT {
+            Step::Passed
+        } else {
+            Step::FindParent { ino, height }
+        }
+    }
+}
+
+/// The result of `Query::OwnerAccess`. An older leader promises nothing.
+pub(super) fn owner_access(result: Result<Reply, Status>) -> Result<OwnerAccess, Status> {
+    match result {
+        Ok(Reply::Query(QueryReply::OwnerAccess(Needs(access)))) => Ok(access),
+        Ok(_) => Err(Status::Malformed),
+        Err(Status::NotSupported) => Ok(OwnerAccess::default()),
+        Err(status) => Err(status),
     }
 }

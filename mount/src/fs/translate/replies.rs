@@ -2,6 +2,7 @@
 
 use dfs_proto::health::{self, Code, Severity};
 use dfs_proto::level::Needs;
+use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::Attributes;
 use dfs_proto::wire::message::StatusReport;
@@ -39,6 +40,12 @@ pub(super) enum ReplyKind {
     QuotaUsage,
     /// `mount_commands::HEALTH`.
     Health,
+    /// `mount_commands::NODES`.
+    Nodes,
+    /// `mount_commands::ORIGIN`.
+    Origin,
+    /// `mount_commands::INODE`.
+    Inode,
     Done,
     Lock,
     /// The length from copy_file_range, or the offset from lseek.
@@ -89,6 +96,19 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
         }
         (ReplyKind::Health, dfs_client::Reply::Status(report)) => {
             Reply::Xattr(format_health(&report).into())
+        }
+        (ReplyKind::Nodes, dfs_client::Reply::Map(map)) => {
+            let addresses = Vec::from_iter(map.members.iter().map(|it| it.address.to_string()));
+            Reply::Xattr(addresses.join(",").into())
+        }
+        (ReplyKind::Origin, dfs_client::Reply::Query(QueryReply::Origins(Needs(origins)))) => {
+            Reply::Xattr(origins.first().ok_or(Status::Malformed)?.number.to_string().into())
+        }
+        (ReplyKind::Inode, reply) => {
+            let Attributes { version, xattrs, .. } = attributes_of(reply)?;
+            let [is_snapdir, is_partial] =
+                [XattrFlags::SNAPSHOTS, XattrFlags::PARTIAL].map(|it| u8::from(xattrs.has(it)));
+            Reply::Xattr(format!("{version} {is_snapdir} {is_partial}").into())
         }
         (ReplyKind::Done | ReplyKind::CrossSnapshotRename, _) => Reply::Done,
         (ReplyKind::Lock, dfs_client::Reply::Query(QueryReply::Lock(found))) => Reply::Lock(found),

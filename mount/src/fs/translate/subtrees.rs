@@ -22,10 +22,12 @@ use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, XattrFlags};
 use dfs_proto::wire::internal::CONFINED_ROOT;
+use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, Query, RemoveTree, Totals};
 
 use super::calls::{Calls, Continuation, SubtreeCall, SubtreeStep};
-use super::readable::ReadableCheck;
+use super::readable::{ReadableCheck, owner_access};
+use super::rename_guard::RenameGuard;
 use super::replies::{ReplyKind, attributes_of, stale_to_not_found};
 use super::snapshots::Snapshots;
 use crate::fs::requests::{Context, Reply, Request, Token};
@@ -41,8 +43,8 @@ const HAS_MOUNT_POINT: Status = Status::Deadlock;
 pub struct Caller {
     /// Whether its capabilities override the owners and modes of all files.
     pub is_privileged: bool,
-    /// Whether any of its mounts of this file system is read-only. Requests do not name the mount.
-    pub has_read_only_mount: bool,
+    /// The paths in the cluster of the roots of its read-only mounts.
+    pub read_only_roots: Vec<Vec<Name>>,
     /// The paths in the cluster of all directories below which it has a mount point.
     pub above_mount_points: Vec<Vec<Name>>,
 }
@@ -87,6 +89,7 @@ enum State {
 #[derive(Debug, Default)]
 pub(super) struct Subtrees {
     pub identify: Identify,
+    pub rename_guard: RenameGuard,
     threads: VecDeque<(Context, State)>,
 }
 
@@ -115,6 +118,11 @@ impl Subtrees {
                 self.set(context, State::Announced(announcement));
                 calls.reply(token, Reply::Done);
                 return Ok(true);
+            }
+            Request::Rename { from_name, to_name, mode, .. } => {
+                let names = [from_name.clone(), to_name.clone()];
+                self.rename_guard.begin_rename(token, names, *mode)?;
+                return Ok(false);
             }
             Request::OpenDirectory { ino } => {
                 if let Some(State::Announced(announcement)) = self.state(context) {
@@ -168,7 +176,7 @@ impl Subtrees {
     }
 
     pub fn begin(
-        &self,
+        &mut self,
         calls: &mut Calls,
         snapshots: &Snapshots,
         token: Token,
@@ -185,16 +193,18 @@ impl Subtrees {
             Op::Fork(Needs(fork)) => snapshots.directory_of(fork.parent).is_some(),
             op => matches!(op, Op::OpenSnapshots(_)),
         };
+
         let source = match &mut op {
-            // Comparing paths can race with renames. A removal does not take that risk, because
-            // the caller can always remove the entries one by one.
             Op::RemoveTree(Needs(removal)) => {
-                if !caller.above_mount_points.is_empty() {
+                removal.required_owner = if is_confined_root { Some(context.uid) } else { owner };
+                if caller.above_mount_points.is_empty() {
+                    calls.entry_op(token, ReplyKind::Done, op);
+                    return Ok(());
+                }
+                if !self.rename_guard.begin_removal(token, &caller.above_mount_points) {
                     return Err(HAS_MOUNT_POINT);
                 }
-                removal.required_owner = if is_confined_root { Some(context.uid) } else { owner };
-                calls.entry_op(token, ReplyKind::Done, op);
-                return Ok(());
+                removal.parent
             }
             Op::Fork(Needs(fork)) => {
                 let is_charged = is_confined_root && is_snapshot;
@@ -204,16 +214,22 @@ impl Subtrees {
             Op::Measure(Needs(source)) | Op::OpenSnapshots(Needs(source)) => *source,
             _ => unreachable!("not a subtree operation"),
         };
+
+        let may_be_read_only = !is_snapshot && !matches!(op, Op::RemoveTree(_));
         let readable = match owner {
-            Some(owner) if caller.has_read_only_mount && !is_snapshot => {
-                ReadableCheck::new(source, owner)
-            }
+            Some(_) if may_be_read_only => ReadableCheck::new(source, caller.read_only_roots),
             _ => ReadableCheck::default(),
         };
-        let (unchecked, step) = (caller.above_mount_points, SubtreeStep::Owner);
-        let call =
-            Box::new(SubtreeCall { token, context, op, source, owner, unchecked, readable, step });
-        calls.call(Continuation::Subtree(call), Call::Query(Query::Attributes { ino: source }));
+        let (step, query) = match &op {
+            Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
+                (SubtreeStep::Victim, Query::Lookup { parent: *parent, name: name.clone() })
+            }
+            _ => (SubtreeStep::Owner, Query::Attributes { ino: source }),
+        };
+
+        let unchecked = caller.above_mount_points;
+        let call = SubtreeCall { token, context, op, source, owner, unchecked, readable, step };
+        calls.call(Continuation::Subtree(Box::new(call)), Call::Query(query));
         Ok(())
     }
 
@@ -244,19 +260,28 @@ impl Subtrees {
             Some(required) if owner != Some(required) => Err(Status::NotPermitted),
             _ => Ok(()),
         };
+
         // On ESTALE, Linux would repeat the `mkdir`, which is no longer announced.
         match (call.step, result.map_err(stale_to_not_found)) {
             // The mount table has an outdated path, so the mount point may be anywhere.
             (SubtreeStep::MountPoints, Err(Status::NotFound)) => return Err(HAS_MOUNT_POINT),
-            // The file has been removed since it was listed.
-            (SubtreeStep::Readable, Err(Status::NotFound)) => {}
+            (SubtreeStep::Readable, result) => call.readable.on_result(result)?,
+            (SubtreeStep::OwnerAccess(totals), result) => {
+                let Totals { names, directories, bytes, blocks, .. } = totals;
+                let is_removable =
+                    call.owner.is_none() || owner_access(result)?.allows(OwnerAccess::REMOVE);
+                let text =
+                    format!("{names} {directories} {bytes} {blocks} {}", u8::from(is_removable));
+                calls.reply(call.token, Reply::Xattr(text.into()));
+                return Ok(None);
+            }
             (SubtreeStep::Mark(_), Err(status)) if status != Status::NotFound => {
                 let undo = Op::Rmdir { parent: call.source, name: Name::snapshots() };
                 calls.call(Continuation::Background, Call::Op(undo));
                 return Err(status);
             }
             (_, Err(status)) => return Err(status),
-            (SubtreeStep::Readable, Ok(reply)) => call.readable.on_reply(reply)?,
+            (SubtreeStep::Victim, Ok(found)) => call.source = attributes_of(found)?.ino,
             (SubtreeStep::Owner, Ok(found)) => require(Some(attributes_of(found)?.uid))?,
             (SubtreeStep::MountPoints, Ok(found)) => {
                 if attributes_of(found)?.ino == call.source {
@@ -264,10 +289,14 @@ impl Subtrees {
                 }
             }
             (SubtreeStep::Op, Ok(dfs_client::Reply::Op(OpReply::Totals(Needs(totals))))) => {
-                let Totals { names, directories, bytes, blocks, owner } = totals;
-                require(owner)?;
-                let text = format!("{names} {directories} {bytes} {blocks}");
-                calls.reply(call.token, Reply::Xattr(text.into()));
+                require(totals.owner)?;
+                call.step = SubtreeStep::OwnerAccess(totals);
+                let query = Query::OwnerAccess(Needs(call.source));
+                calls.call(Continuation::Subtree(call), Call::Query(query));
+                return Ok(None);
+            }
+            (SubtreeStep::Op, Ok(_)) if matches!(call.op, Op::RemoveTree(_)) => {
+                calls.reply(call.token, Reply::Done);
                 return Ok(None);
             }
             (
@@ -289,10 +318,11 @@ impl Subtrees {
                 return Ok(Some(entry));
             }
         }
+
         let (step, next) = if let Some(path) = call.unchecked.pop() {
-            (SubtreeStep::MountPoints, Call::Query(Query::Resolve { path }))
-        } else if let Some(query) = call.readable.next_query() {
-            (SubtreeStep::Readable, Call::Query(query))
+            (SubtreeStep::MountPoints, Call::Query(Query::Find(Needs(path))))
+        } else if let Some(next) = call.readable.next_call() {
+            (SubtreeStep::Readable, next)
         } else {
             (SubtreeStep::Op, Call::Op(call.op.clone()))
         };
@@ -431,6 +461,40 @@ mod tests {
             assert!(matches!(call, Call::Op(Op::Fork(Needs(it))) if it.required_owner == owner));
             harness.complete(id, Err(Status::NotPermitted));
         }
+    }
+
+    #[test]
+    fn a_removal_and_a_rename_above_a_mount_point_exclude_each_other() {
+        let removal = || Request::RemoveDirectory { parent: ROOT, name: "tree".into() };
+        let rename = |name: &str| Request::Rename {
+            from_parent: ROOT,
+            from_name: name.into(),
+            to_parent: InodeId(9),
+            to_name: "moved".into(),
+            mode: dfs_proto::wire::namespace::RenameMode::Replace,
+            leaves_whiteout: false,
+        };
+        let mut harness = harness();
+        harness.translator.subtrees.identify.caller = |_| {
+            let above_mount_points = vec![vec![], vec![Name::new("data").unwrap()]];
+            Some(Caller { above_mount_points, ..Caller::default() })
+        };
+
+        harness.translator.on_request(1, ANN, rename("data"));
+        let (renaming, _) = harness.expect_call();
+        announce(&mut harness, ANN);
+        harness.translator.on_request(2, ANN, removal());
+        assert_eq!(harness.expect_reply().1, Reply::Error(HAS_MOUNT_POINT));
+        harness.complete(renaming, Err(Status::NotFound));
+        harness.expect_reply();
+
+        announce(&mut harness, ANN);
+        harness.translator.on_request(3, ANN, removal());
+        harness.expect_call();
+        harness.translator.on_request(4, ANN, rename("data"));
+        assert_eq!(harness.expect_reply().1, Reply::Error(Status::Busy));
+        harness.translator.on_request(5, ANN, rename("unrelated"));
+        assert!(matches!(harness.expect_call().1, Call::Op(Op::Rename { .. })));
     }
 
     #[test]

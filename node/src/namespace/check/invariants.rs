@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, InodeId, ROOT};
+use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::Totals;
 use dfs_proto::wire::quota::QuotaUsage;
 
@@ -65,11 +66,26 @@ impl Namespace {
                 Some(self.recount(ino)),
                 "a directory's cached totals match a recount"
             );
+            assert!(
+                self.recount_owner_access(ino).allows(self.cached_owner_access(ino)),
+                "the cached summary of a subtree's modes promises no more than they allow"
+            );
         }
         let image = self.store.directory(sharing.image).and_then(Inode::frozen);
         if image.is_some_and(|image| image.is_finished) {
             self.check_image(ino, sharing.image);
         }
+    }
+
+    fn recount_owner_access(&self, ino: InodeId) -> OwnerAccess {
+        let inode = self.store.inode(ino).expect("a name has an inode");
+        if !inode.is_directory() {
+            return inode.owner_access();
+        }
+
+        let entries = self.store.entries_after(ino, b"").map(|dirent| dirent.entry.ino);
+        let counted = entries.filter(|ino| !self.is_snap_dir(*ino));
+        counted.fold(inode.owner_access(), |access, ino| access & self.recount_owner_access(ino))
     }
 
     /// Recomputes a subtree's totals without using cached sums.

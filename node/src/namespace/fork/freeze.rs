@@ -14,6 +14,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Cookie, InodeId, Timestamp};
+use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::Totals;
 
 use crate::namespace::headroom::Purpose;
@@ -151,6 +152,7 @@ impl Namespace {
         let mut inode = self.store.inode(directory).map(Cow::into_owned).ok_or(Status::Stale)?;
         let mut frozen = Frozen { images: 1, ..Frozen::default() };
         frozen.totals.owner = Some(inode.uid);
+        frozen.owner_access.0 = self.initial_owner_access(&inode);
         (inode.links, inode.backref) = (2, Since(self.image_backref(directory)));
         if let Some(quota) = self.quota_policy(directory) {
             frozen.extra.0.get_or_insert_default().quota = Some(quota);
@@ -417,6 +419,7 @@ struct Contribution {
     numbers: u64,
     hard_links: HardLinks,
     has_quotas: bool,
+    owner_access: OwnerAccess,
 }
 
 impl Contribution {
@@ -430,6 +433,7 @@ impl Contribution {
                 ..totals_of_file(inode)
             },
             hard_links,
+            owner_access: inode.owner_access(),
             ..Contribution::default()
         }
     }
@@ -448,6 +452,7 @@ impl Contribution {
             numbers,
             hard_links: frozen.hard_links,
             has_quotas: inode.quota_policy().is_some() || frozen.has_quotas_below.0,
+            owner_access: frozen.owner_access.0,
         }
     }
 
@@ -468,6 +473,7 @@ impl Contribution {
             frozen.levels = frozen.levels.max(self.levels);
             frozen.hard_links = frozen.hard_links.max(self.hard_links);
             frozen.has_quotas_below.0 |= self.has_quotas;
+            frozen.owner_access.0 = frozen.owner_access.0 & self.owner_access;
             add_entry(&mut frozen.totals, self.totals);
         }
         put(Cookie(cookie));

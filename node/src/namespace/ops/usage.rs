@@ -3,8 +3,10 @@
 //! Each directory caches its totals until something below it changes. The first request scans the
 //! subtree, a bounded part per log entry. Later requests visit only the changed directories.
 
+use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::owner_access::{OWNER_ACCESS_SINCE, OwnerAccess};
 use dfs_proto::wire::namespace::Totals;
 
 use crate::namespace::headroom::Purpose;
@@ -66,14 +68,32 @@ impl Namespace {
 
     /// The totals of a subtree, if they are cached.
     pub(in crate::namespace) fn cached_totals(&self, ino: InodeId) -> Option<Totals> {
+        self.cached_summary(ino).map(|(totals, _)| totals)
+    }
+
+    /// What the modes in a subtree allow their owners. Promises nothing unless it is measured.
+    pub(in crate::namespace) fn cached_owner_access(&self, ino: InodeId) -> OwnerAccess {
+        self.cached_summary(ino).map(|(_, access)| access).unwrap_or_default()
+    }
+
+    /// The summary of a directory's modes before any of its entries is counted.
+    pub(in crate::namespace) fn initial_owner_access(&self, inode: &Inode) -> OwnerAccess {
+        if self.level() >= OWNER_ACCESS_SINCE {
+            inode.owner_access()
+        } else {
+            OwnerAccess::default()
+        }
+    }
+
+    fn cached_summary(&self, ino: InodeId) -> Option<(Totals, OwnerAccess)> {
         let inode = self.store.directory(ino)?;
         if let Some(frozen) = inode.frozen() {
-            return Some(frozen.totals).filter(|_| frozen.is_finished);
+            return Some((frozen.totals, frozen.owner_access.0)).filter(|_| frozen.is_finished);
         }
         let directory = inode.directory()?;
         let sharing = inode.sharing()?;
         if let Some(sums) = &sharing.sums {
-            return Some(sums.totals).filter(|_| sums.is_finished);
+            return Some((sums.totals, sums.owner_access.0)).filter(|_| sums.is_finished);
         }
         // An unchanged directory in a fork (copy-on-write clone) has the same totals as the
         // immutable image that backs it. This shortcut does not work for the fork's source, which
@@ -81,7 +101,7 @@ impl Namespace {
         let frozen = self.store.directory(sharing.base).and_then(Inode::frozen)?;
         let is_unchanged =
             sharing.subtree_id == frozen.subtree_id && sharing.shared_entries == directory.entries;
-        Some(frozen.totals).filter(|_| is_unchanged)
+        Some((frozen.totals, frozen.owner_access.0)).filter(|_| is_unchanged)
     }
 
     fn measure_directory(
@@ -106,7 +126,8 @@ impl Namespace {
         let begun = inode.sharing().and_then(|sharing| sharing.sums.as_deref());
         let mut sums = begun.cloned().unwrap_or_else(|| {
             let totals = Totals { owner: Some(inode.uid), ..Totals::default() };
-            Sums { totals, ..Sums::default() }
+            let owner_access = Since(self.initial_owner_access(&inode));
+            Sums { totals, owner_access, ..Sums::default() }
         });
         let outcome = self.count_entries(ino, &mut sums, depth, budget);
         if outcome.is_ok() {
@@ -154,6 +175,7 @@ impl Namespace {
                 }
                 let Some(inode) = self.store.inode(backing_ino) else { continue };
                 if !inode.is_snap_dir() {
+                    let mut access = inode.owner_access();
                     let mut added = match inode.is_directory() {
                         true if is_frozen(backing_ino) => {
                             self.cached_totals(backing_ino).unwrap_or_default()
@@ -163,8 +185,10 @@ impl Namespace {
                     };
                     if let Some(inode) = self.store.directory(backing_ino) {
                         added = totals_of_directory(inode, added);
+                        access = self.cached_owner_access(backing_ino);
                     }
                     add_entry(&mut sums.totals, added);
+                    sums.owner_access.0 = sums.owner_access.0 & access;
                     *budget = budget.saturating_sub(1);
                 }
                 sums.last = name.to_vec();

@@ -13,6 +13,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, MODE_BITS, Timestamp};
+use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::names::DIRECTORY_BYTES;
 use dfs_proto::wire::namespace::{LayoutVersion, NewKind, SetAttributes, SetTime, Totals};
 use dfs_proto::wire::quota::{QuotaLimits, QuotaPolicy, QuotaUsage};
@@ -269,6 +270,8 @@ pub struct Sums {
     /// Cursor of an unfinished scan: the last name counted.
     #[serde(with = "serde_bytes")]
     pub last: Vec<u8>,
+    /// Covers the directory itself and what `totals` covers.
+    pub owner_access: Since<29, OwnerAccess>,
 }
 
 /// The additional state of a frozen directory.
@@ -293,6 +296,8 @@ pub struct Frozen {
     /// Whether any descendant of the source directory had a quota.
     pub has_quotas_below: Since<24, bool>,
     pub extra: Since<24, Option<Box<FrozenExtra>>>,
+    /// Covers the directory itself and what `totals` covers.
+    pub owner_access: Since<29, OwnerAccess>,
 }
 
 /// The state that only a few frozen directories have.
@@ -342,8 +347,9 @@ impl Directory {
             let flags = flags | u64::from(shared_directories);
             let numbers = [flags, base.0, shared_up_to, shared_entries, image.0, subtree_id];
             digest = numbers.into_iter().fold(digest, Digest::word);
-            if let Some(Sums { totals, is_finished, last }) = sums.as_deref() {
-                digest = digest.word(u64::from(*is_finished)).bytes(last);
+            if let Some(Sums { totals, is_finished, last, owner_access }) = sums.as_deref() {
+                let flags = u64::from(owner_access.0.0) << 8 | u64::from(*is_finished);
+                digest = digest.word(flags).bytes(last);
                 digest = digest_of_totals(digest, totals);
             }
             if let Some((quota, usage)) = charge.0.as_deref() {
@@ -369,12 +375,14 @@ impl Directory {
                 hard_links,
                 has_quotas_below,
                 ref extra,
+                owner_access,
             } = **frozen;
             if let Some(FrozenExtra { quota, added_bytes }) = extra.0.as_deref() {
                 digest = quota.iter().fold(digest.word(*added_bytes), digest_of_policy);
             }
             let flags = u64::from(is_finished) << 32 | u64::from(levels);
             let flags = u64::from(has_quotas_below.0) << 35 | (hard_links as u64) << 33 | flags;
+            let flags = u64::from(owner_access.0.0) << 40 | flags;
             let numbers = [flags, references, images, pending.0, pending_slot, subtree_id];
             digest = numbers.into_iter().fold(digest, Digest::word);
             digest = digest_of_totals(digest, &totals);
@@ -711,6 +719,11 @@ impl Inode {
     /// Invalidates the cached quota when the inode is linked or unlinked.
     pub(super) fn invalidate_quota(&mut self) {
         self.cache_quota(0, None);
+    }
+
+    /// What the mode allows the owner.
+    pub(in crate::namespace) fn owner_access(&self) -> OwnerAccess {
+        OwnerAccess::of(self.kind(), self.mode)
     }
 
     /// The blocks that quotas count.

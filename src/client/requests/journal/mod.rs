@@ -607,6 +607,7 @@ impl Journal {
                 Query::Resolve { .. }
                 | Query::Find(_)
                 | Query::Origins(_)
+                | Query::OwnerAccess(_)
                 | Query::QuotaPolicies(_)
                 | Query::SnapshotSizes(_)
                 | Query::Compare(_)
