@@ -43,7 +43,7 @@ pub fn secret_for(nodes: &[Address], inherited: PathBuf) -> Option<PathBuf> {
 }
 
 /// Whether `node` is one of `members`, possibly under another name.
-fn is_among(node: &str, members: &[&str]) -> bool {
+pub fn is_among(node: &str, members: &[&str]) -> bool {
     let resolve = |address: &&str| address.to_socket_addrs().into_iter().flatten();
     members.contains(&node)
         || resolve(&node).any(|target| members.iter().flat_map(resolve).any(|it| it == target))

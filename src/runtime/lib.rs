@@ -35,7 +35,7 @@ pub mod internal {
     };
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
-    pub use crate::job_secret::{inherited_job, job_variables, secret_for};
+    pub use crate::job_secret::{inherited_job, is_among, job_variables, secret_for};
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
     pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;

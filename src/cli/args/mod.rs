@@ -28,8 +28,13 @@ TARGET/README.txt describes the format. Anyone who can read TARGET can read ever
 const FORK_HELP: &str = "\
 A fork uses space only for later changes to it or to the original. It includes everything written \
 on any mount before the command started, synced or not. Locks and open files stay with the \
-original, and hard links become separate files. A non-root user can fork a subtree only if they \
-own everything in it.";
+original, and hard links become separate files. For a non-root user, a fork is instant only if \
+they own everything in SRC. Otherwise, given paths in a mount, the command copies each file and \
+shares its data.";
+
+const RM_HELP: &str = "\
+A path in a mount, such as ./build, is removed with the permissions of rm(1), unless you pass \
+--nodes or --secret-file. Otherwise, anyone who can connect with write access can remove any file.";
 
 const SNAPSHOT_HELP: &str = "\
 `dfs fork DIR/.snap/NAME DST` creates a writable copy of a snapshot, and `dfs rm -r \
@@ -153,6 +158,9 @@ pub struct Global {
     /// Whether `secret_file` comes from the environment.
     #[arg(skip)]
     pub is_secret_inherited: bool,
+    /// Whether the command line itself names nodes or a key.
+    #[arg(skip)]
+    pub names_access: bool,
 }
 
 impl Global {
@@ -172,6 +180,9 @@ impl Cli {
             unused_options(&matches).into_iter().for_each(crate::output::warn);
         }
         [cli.global.are_nodes_inherited, cli.global.is_secret_inherited] = inherited;
+        cli.global.names_access = ["named", "secret_file"]
+            .iter()
+            .any(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
         Ok(cli)
     }
 }
@@ -265,6 +276,7 @@ pub enum ClusterCommand {
         paths: Vec<OsString>,
     },
     /// Remove files and empty directories
+    #[command(after_help = RM_HELP)]
     Rm {
         /// Remove directories and their contents
         #[arg(short, long, visible_short_alias = 'R')]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::interrupt;
-use crate::output::format;
+use crate::output::{format, print_either};
 use crate::pipelined::{CtrlC, pipelined};
 use crate::store::{Store, TreePath, subtrees};
 use crate::tree::compare::{self, Pair, Side};
@@ -20,12 +20,12 @@ const READ_BYTES: u64 = 1 << 20;
 /// A path that differs.
 pub struct Change {
     /// Relative to the compared directories; empty for those directories themselves.
-    path: Vec<u8>,
+    pub path: Vec<u8>,
     /// The status letter, as in Git: `A`dded, `D`eleted, `M`odified or `T`ype changed.
-    letter: char,
-    kind: FileKind,
+    pub letter: char,
+    pub kind: FileKind,
     /// The properties that differ, such as `content` or `mode`.
-    properties: Vec<&'static str>,
+    pub properties: Vec<&'static str>,
 }
 
 /// A directory on the traversal stack, with its unvisited entries.
@@ -234,8 +234,14 @@ impl Change {
     }
 }
 
+/// Prints the changes. Like diff(1), fails with exit code 1 if there are any.
+pub fn print(changes: &[Change], as_json: bool) -> Result<(), Failure> {
+    print_either(as_json, || json(changes), || text(changes))?;
+    if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
+}
+
 /// Formats one line per change. Directories get a trailing slash.
-pub fn text(changes: &[Change]) -> Vec<u8> {
+fn text(changes: &[Change]) -> Vec<u8> {
     let line = |change: &Change| {
         let path: &[u8] = if change.path.is_empty() { b"." } else { &change.path };
         let slash: &[u8] = if change.kind == FileKind::Directory { b"/" } else { b"" };
@@ -257,7 +263,7 @@ fn quoted(path: Vec<u8>) -> Vec<u8> {
 }
 
 /// `dfs diff --json`.
-pub fn json(changes: &[Change]) -> Value {
+fn json(changes: &[Change]) -> Value {
     let to_json = |change: &Change| {
         let what = match change.letter {
             'A' => "added",

@@ -4,7 +4,6 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use dfs_client::Error;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, Name};
@@ -14,8 +13,20 @@ use crate::interrupt;
 use crate::output;
 use crate::store::{Store, TreePath, subtrees};
 
+pub const NOT_OWNER: &str = "other users own some of its files";
+pub const TOO_DEEP: &str = "its directories are nested too deeply";
+
+pub enum Outcome {
+    Forked,
+    /// The cluster has refused, but a copy through a mount could succeed.
+    NotInstant {
+        reason: &'static str,
+        failure: Failure,
+    },
+}
+
 /// Creates a fork: a writable copy-on-write clone of a directory.
-pub fn fork(store: &Store, source: &TreePath, target: &TreePath) -> Result<(), Failure> {
+pub fn fork(store: &Store, source: &TreePath, target: &TreePath) -> Result<Outcome, Failure> {
     store.find_source(source)?;
     store.parent_and_name(target)?;
     interrupt::check().map_err(|status| Failure::status("fork", status))?;
@@ -23,16 +34,28 @@ pub fn fork(store: &Store, source: &TreePath, target: &TreePath) -> Result<(), F
     if !subtrees::are_supported(store)? {
         return Err(subtrees::explain(what(), Status::NotSupported));
     }
-    let forked = store.client().fork(&source.bytes(), &target.bytes());
-    let forked = forked.map_err(|Error { status, .. }| match status {
-        Status::OtherQuota => Failure::new(format!(
-            "{}: a subdirectory has a quota, and so does the destination; quotas cannot be nested",
-            what()
-        )),
-        status => subtrees::explain(what(), status),
-    })?;
-    warn_if_partial(target.display(), &forked);
-    Ok(())
+
+    let status = match store.client().fork(&source.bytes(), &target.bytes()) {
+        Ok(forked) => {
+            warn_if_partial(target.display(), &forked);
+            return Ok(Outcome::Forked);
+        }
+        Err(error) => error.status,
+    };
+
+    let failure = subtrees::explain(what(), status);
+    let (reason, failure) = match status {
+        Status::NotPermitted => {
+            (NOT_OWNER, Failure::new(format!("{failure}, or write both as paths in a mount")))
+        }
+        Status::Loop => (TOO_DEEP, failure),
+        Status::OtherQuota => {
+            let reason = "a subdirectory has a quota, and so does the destination";
+            (reason, Failure::new(format!("{}: {reason}; quotas cannot be nested", what())))
+        }
+        _ => return Err(failure),
+    };
+    Ok(Outcome::NotInstant { reason, failure })
 }
 
 /// Creates the read-only snapshot `directory/.snap/name`.

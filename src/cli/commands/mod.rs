@@ -3,6 +3,7 @@
 //! File data is streamed. All other results are printed only once they are complete.
 
 pub(crate) mod can_stop;
+mod choice;
 pub(crate) mod clock_skew;
 pub(crate) mod copy;
 pub(crate) mod debug;
@@ -43,7 +44,6 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use dfs_client::internal::set_inspecting;
-use dfs_proto::status::Status;
 
 use self::copy::archive::pack::Holes;
 use self::operands::Operands;
@@ -162,10 +162,22 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
             };
             created.map_err(|failure| shortage::name_limit(store, failure, path, || 1))
         }),
-        ClusterCommand::Rm { recursive, force, paths, .. } => {
-            each(paths, &|path| remove(store, path, *recursive, *force))
+        ClusterCommand::Rm { recursive, force, .. } => rm::each(&operands.list, |it| {
+            if it.local().is_some() && route::is_checked_by_linux(global, command) {
+                keyless::remove::run(it.path(), *recursive, *force)
+            } else {
+                rm::run(store, &resolve(it.text)?, *recursive, *force)
+            }
+        }),
+        ClusterCommand::Fork { src, dst } => {
+            match fork::fork(store, &resolve(src)?, &resolve(dst)?)? {
+                fork::Outcome::Forked => Ok(()),
+                fork::Outcome::NotInstant { reason, .. } if operands.are_all_local() => {
+                    keyless::copy::run(src.as_ref(), dst.as_ref(), reason)
+                }
+                fork::Outcome::NotInstant { failure, .. } => Err(failure),
+            }
         }
-        ClusterCommand::Fork { src, dst } => fork::fork(store, &resolve(src)?, &resolve(dst)?),
         ClusterCommand::Snapshot { dir: Some(dir), name: Some(name) } => {
             fork::snapshot(store, &resolve(dir)?, name)
         }
@@ -175,9 +187,7 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
             print_either(json, || snapshots::json(&all), || snapshots::text(&all))
         }
         ClusterCommand::Diff { old, new } => {
-            let changes = diff::run(store, &resolve(old)?, &resolve(new)?)?;
-            print_either(json, || diff::json(&changes), || diff::text(&changes))?;
-            if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
+            diff::print(&diff::run(store, &resolve(old)?, &resolve(new)?)?, json)
         }
         ClusterCommand::Du { depth, allocated, by_owner, paths } => {
             let paths: Result<Vec<TreePath>, Failure> = paths.iter().map(resolve).collect();
@@ -294,13 +304,6 @@ pub fn check_json(global: &Global, supports_json: bool) -> Result<(), Failure> {
         return Err(Failure::Usage(message.to_string()));
     }
     Ok(())
-}
-
-fn remove(store: &Store, path: &TreePath, recursive: bool, force: bool) -> Result<(), Failure> {
-    let removed = rm::remove(store, path, recursive);
-    // Another client may have removed the path at the same time.
-    let is_gone = || matches!(store.lookup(path), Err(Status::NotFound));
-    if removed.is_err() && force && is_gone() { Ok(()) } else { removed }
 }
 
 #[cfg(test)]

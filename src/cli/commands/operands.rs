@@ -5,13 +5,13 @@
 //! or `..` are local. Other paths into a mount are local unless the cluster has them too. Bare
 //! names are always cluster paths.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dfs_client::internal::LastLink;
+use dfs_client::internal::{LastLink, real_path};
 use dfs_proto::status::Status;
 use dfs_runtime::internal::{cluster_of, working_mount};
 use dfs_runtime::mountinfo::{self, MountEntry};
@@ -38,16 +38,18 @@ pub enum Role {
 }
 
 impl Role {
-    /// Whether the command could succeed with this path.
-    pub fn fits(self, store: &Store, path: &TreePath) -> bool {
-        let may_exist = |path: &TreePath| {
-            !matches!(store.lookup(path), Err(Status::NotFound | Status::NotDirectory))
+    /// Whether the command could succeed with this path. Fails if the cluster does not say.
+    pub fn fits(self, store: &Store, path: &TreePath) -> Result<bool, Failure> {
+        let exists = |path: &TreePath| match store.lookup(path) {
+            Ok(_) => Ok(true),
+            Err(Status::NotFound | Status::NotDirectory) => Ok(false),
+            Err(status) => Err(Failure::status(path.display(), status)),
         };
         match self {
-            Role::Read | Role::Change => may_exist(path),
-            Role::Create => may_exist(&path.parent()),
+            Role::Read | Role::Change => exists(path),
+            Role::Create => exists(&path.parent()),
             // `rm -rf build` is often run where there is nothing to remove yet.
-            Role::CreateWithParents | Role::Delete => true,
+            Role::CreateWithParents | Role::Delete => Ok(true),
         }
     }
 }
@@ -148,6 +150,23 @@ impl<'a> Operands<'a> {
         self.list.iter().all(|it| it.local().is_some())
     }
 
+    pub fn undecided(&self) -> impl Iterator<Item = &Operand<'a>> {
+        self.list.iter().filter(|it| matches!(it.meaning, Meaning::Either(..)))
+    }
+
+    /// A mount of each file system that the paths lead into, or may.
+    pub fn entered_mounts(&self) -> Vec<MountEntry> {
+        let mut mounts: Vec<MountEntry> = Vec::new();
+        for operand in &self.list {
+            if let Meaning::Local(path) | Meaning::Either(path, _) = &operand.meaning
+                && mounts.iter().all(|known| known.minor != path.mount.minor)
+            {
+                mounts.push(path.mount.clone());
+            }
+        }
+        mounts
+    }
+
     /// Decides each [`Meaning::Either`]. `store` is the cluster that cluster paths would refer to.
     pub fn settle(&mut self, store: Option<&Store>) -> Result<(), Failure> {
         if let Some(store) = store {
@@ -161,19 +180,33 @@ impl<'a> Operands<'a> {
     /// a cluster path if it exists, or if the whole command can succeed that way.
     fn keep_cluster_paths(&mut self, store: &Store) -> Result<(), Failure> {
         let fits = |role: Role, path: &Path| {
-            let resolved = store.resolve(&TreePath::root(), path.as_os_str(), LastLink::Keep);
-            resolved.or_else(|_| from_root(path)).is_ok_and(|path| role.fits(store, &path))
+            use Status::{Loop, NameTooLong, NotDirectory, NotFound, NotSupported};
+            let text = path.components().as_path().as_os_str().as_bytes();
+            let resolved = match real_path(store.client(), text, LastLink::Keep) {
+                Ok(real) => from_root(OsStr::from_bytes(&real).as_ref()),
+                Err(error) => match error.status {
+                    NotFound | NotDirectory | NotSupported | Loop | NameTooLong => from_root(path),
+                    status => Err(Failure::status(path.display(), status)),
+                },
+            };
+            role.fits(store, &resolved?)
         };
-        let can_succeed = self.list.iter().all(|it| match &it.meaning {
-            Meaning::Either(_, entrance) => fits(Role::Read, entrance) && fits(it.role, it.path()),
-            _ => true,
-        });
+
+        let mut can_succeed = true;
+        for operand in &self.list {
+            let Meaning::Either(_, entrance) = &operand.meaning else { continue };
+            can_succeed =
+                can_succeed && fits(Role::Read, entrance)? && fits(operand.role, operand.path())?;
+        }
+
+        // Nobody looks at a save until it is needed, so a wrong path would go unnoticed.
+        let is_save = matches!(self.command, ClusterCommand::Save { .. });
         for operand in &mut self.list {
             let Meaning::Either(local, _) = &operand.meaning else { continue };
-            if !can_succeed && !fits(Role::Read, operand.path()) {
+            if !can_succeed && !fits(Role::Read, operand.path())? {
                 continue;
             }
-            if operand.role != Role::Read {
+            if operand.role != Role::Read || is_save {
                 check_namesake(store, operand, local)?;
             }
             operand.meaning = Meaning::Cluster;

@@ -1,25 +1,33 @@
 //! Chooses the cluster that a command acts on, and connects to it.
 //!
 //! `--nodes` decides first, then a local path, then `DFS_NODES`, then the working directory's
-//! mount, and last what runs on this machine.
+//! mount, and last what runs on this machine. The rule itself is in `choice`.
 
-use std::path::PathBuf;
+use std::ffi::OsStr;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dfs_client::internal::set_inspecting;
+use dfs_proto::address;
 use dfs_proto::types::Address;
+use dfs_proto::wire::access::Access;
 use dfs_runtime::discovery::{local_node, probe};
 use dfs_runtime::internal::{
-    admits, choose_from_here, choose_mounted, cluster_of, listed_nodes, secret_for, secret_in,
-    working_mount,
+    admits, choose_from_here, choose_mounted, cluster_of, is_among, listed_nodes, secret_for,
+    secret_in, working_mount,
 };
 use dfs_runtime::mountinfo::MountEntry;
+use dfs_runtime::secret::SecretFile;
+use nix::unistd::geteuid;
 
+use super::choice::{Choice, Facts, Source, decide};
 use super::keyless;
-use super::operands::{Meaning, Operands, Role, serves};
+use super::operands::{Meaning, Operands, Role, from_root, serves};
 use crate::args::{ClusterCommand, Global, LocalCommand};
 use crate::failure::Failure;
-use crate::output::warn;
+use crate::output::{note, warn};
 use crate::store::{self, Store};
 
 /// A session, and the options that lead to its cluster.
@@ -36,49 +44,102 @@ pub enum Route {
 
 /// Finds a way to the cluster of the command's paths, and settles their meaning.
 pub fn choose(global: &Global, operands: &mut Operands) -> Result<Route, Failure> {
-    use ClusterCommand::{Df, Sessions, Status, Top};
-    let command = operands.command;
-    let found = discover(global);
-    let entered = operands.list.iter().find_map(|it| match &it.meaning {
-        Meaning::Local(path) | Meaning::Either(path, _) => Some(&path.mount),
-        Meaning::Cluster => None,
-    });
-    if entered.is_none() {
-        if let Some(route) = through_mount(global, found.as_ref().ok(), operands) {
-            return Ok(route);
+    let route = match operands.entered_mounts().as_slice() {
+        [] => for_cluster_paths(global, operands)?,
+        [mount] if operands.are_all_local() && is_checked_by_linux(global, operands.command) => {
+            Route::Mount(Some(mount.clone()))
         }
-        let found = match found {
-            Err(why) if matches!(command, Status { .. } | Sessions | Top | Df { .. }) => {
-                for_diagnosis(global, why)?
-            }
-            found => found?,
-        };
-        return open(found, command).map(Route::Direct);
+        mounts => for_paths_into(mounts, global, operands)?,
+    };
+
+    // A key that the user did not ask for must not take away what the mount allows.
+    if let Route::Direct(connection) = &route
+        && may_use_mount(global, operands.command)
+        && operands.list.iter().any(|it| it.role != Role::Read)
+        && has_reader_key(&connection.global)
+        && let Some(mount) = operands.entered_mounts().pop().or_else(|| implied_mount(operands))
+        && serves(&connection.store, &mount).unwrap_or(false)
+    {
+        return Ok(Route::Mount(Some(mount)));
     }
-    let usable = found.ok().filter(|found| global.has_nodes_option() || is_usable(found, entered));
-    let default = match usable.map(|found| open(found, command)).transpose() {
-        // The variable's cluster has no say in paths that are certainly local.
-        Err(_) if global.are_nodes_inherited && operands.are_all_local() => None,
+    Ok(route)
+}
+
+/// Whether the command's local paths go through their mount, even if there is a session.
+pub fn is_checked_by_linux(global: &Global, command: &ClusterCommand) -> bool {
+    matches!(command, ClusterCommand::Rm { .. }) && !global.names_access
+}
+
+/// Whoever names nodes or a key on the command line wants to know if they do not work.
+fn may_use_mount(global: &Global, command: &ClusterCommand) -> bool {
+    keyless::supports(command) && !global.names_access
+}
+
+fn has_reader_key(found: &Global) -> bool {
+    // A key in a pipe can be read only once.
+    let file = found.secret_file.as_deref().filter(|file| file.is_file());
+    let key = file.and_then(|file| SecretFile::open(file).ok());
+    key.is_some_and(|key| key.secret().own().access == Access::Reader)
+}
+
+fn source(global: &Global) -> Source {
+    if global.has_nodes_option() {
+        Source::Option
+    } else if !global.named.is_empty() {
+        Source::Variable
+    } else if working_mount() != Ok(None) {
+        Source::WorkingMount
+    } else {
+        Source::Machine
+    }
+}
+
+/// Routes a command of which some paths lead into `mounts`.
+fn for_paths_into(
+    mounts: &[MountEntry],
+    global: &Global,
+    operands: &mut Operands,
+) -> Result<Route, Failure> {
+    let (source, command) = (source(global), operands.command);
+    let undecided = Vec::from_iter(operands.undecided().map(|it| it.text));
+
+    let is_worth_trying = |it: &Global| source == Source::Option || is_usable(it, mounts.first());
+    let found = discover(global).ok().filter(is_worth_trying);
+    let is_locked_out = found.is_none();
+    let default = match found.map(|found| open(found, command)).transpose() {
+        // The command may not depend on the variable's cluster.
+        Err(_) if source == Source::Variable => None,
         default => default?,
     };
-    operands.settle(default.as_ref().map(|it| &it.store))?;
-    let Some((operand, local)) = operands.list.iter().find_map(|it| Some((it, it.local()?))) else {
-        return Ok(Route::Direct(default.expect("only a cluster can claim a path")));
+
+    let mount_shows_default = if let Some(Connection { store, .. }) = &default {
+        operands.settle(Some(store))?;
+        operands.entered_mounts().first().map_or(Ok(true), |mount| serves(store, mount))?
+    } else if operands.are_all_local() {
+        false
+    } else {
+        let is_shown = mounts.iter().all(|mount| shows_default(global, mount));
+        if !is_shown && is_locked_out && default_lacks_undecided_paths(global, operands) {
+            operands.settle(None)?;
+        }
+        is_shown
     };
-    let mount = &local.mount;
-    let is_bound = global.has_nodes_option() || !operands.are_all_local();
-    match default {
-        Some(default) if is_bound || serves(&default.store, mount)? => {
-            return Ok(Route::Direct(default));
-        }
-        None if is_bound && !may_mean(global, mount) => {
-            let advice = "write all paths as local ones, or pass --nodes";
-            return Err(
-                operand.refusal(format!("the other paths may be in another cluster; {advice}"))
-            );
-        }
-        other => drop(other),
+    let (is_local, is_default_usable) = (operands.are_all_local(), default.is_some());
+    let facts = Facts { source, is_local, is_default_usable, mount_shows_default };
+    tracing::debug!(?facts, "choosing a cluster");
+    if decide(facts) == Choice::Default {
+        return default.map(Route::Direct).ok_or_else(|| unknown_meaning(global, operands));
     }
+
+    drop(default);
+    operands.settle(None)?;
+    let first_local = operands.list.iter().find_map(|it| Some((it, &it.local()?.mount)));
+    let (operand, mount) = first_local.expect("only the default cluster can claim a path");
+    if let (Source::Variable, false, [path, ..]) = (source, mount_shows_default, &undecided[..]) {
+        let (path, point) = (path.display(), mount.point.display());
+        note(format!("{path}: using the cluster mounted at {point}, not the one in DFS_NODES"));
+    }
+
     let unnamed = Global { named: Vec::new(), are_nodes_inherited: false, ..global.clone() };
     match choose_mounted(mount, secret(&unnamed, Some(mount))) {
         Ok(seeds) => open(with_seeds(&unnamed, seeds), command).map(Route::Direct),
@@ -87,50 +148,141 @@ pub fn choose(global: &Global, operands: &mut Operands) -> Result<Route, Failure
     }
 }
 
-/// Whoever names nodes or a key on the command line wants to know if they do not work.
-fn may_use_mount(global: &Global, command: &ClusterCommand) -> bool {
-    let has_key_option = global.secret_file.is_some() && !global.is_secret_inherited;
-    keyless::supports(command) && !global.has_nodes_option() && !has_key_option
+/// Asks a mount of the default cluster, for a user who cannot ask its nodes.
+fn default_lacks_undecided_paths(global: &Global, operands: &Operands) -> bool {
+    let named = global.named.concat();
+    let is_whole = |mount: &MountEntry| mount.root == Path::new("/");
+    let mount = if named.is_empty() {
+        working_mount().ok().flatten().filter(is_whole)
+    } else {
+        operands.mounts.iter().find(|it| is_whole(it) && overlap(&nodes_of(it), &named)).cloned()
+    };
+    // The mount of a cluster that is down would make the command wait.
+    let is_up = |mount: &MountEntry| !probe::all_refuse(&nodes_of(mount), Duration::ZERO);
+    let Some(mount) = mount.filter(is_up) else { return false };
+
+    operands.list.iter().all(|operand| {
+        let Meaning::Either(_, entrance) = &operand.meaning else { return true };
+        let Ok(entrance) = from_root(entrance) else { return false };
+        let mut local = mount.point.clone().into_os_string();
+        local.push(OsStr::from_bytes(&entrance.bytes()));
+        Path::new(&local).symlink_metadata().is_err_and(|it| it.kind() == ErrorKind::NotFound)
+    })
+}
+
+/// The error for paths whose meaning depends on a default cluster that cannot be asked.
+fn unknown_meaning(global: &Global, operands: &Operands) -> Failure {
+    let default = match global.named.concat().as_slice() {
+        [] => "the cluster of the current directory".to_string(),
+        nodes => format!("the cluster in DFS_NODES ({})", store::list(nodes)),
+    };
+    let cause = format!("{default}, which does not answer or needs another key");
+
+    for operand in &operands.list {
+        let Meaning::Either(local, _) = &operand.meaning else { continue };
+        let below = local.in_cluster.strip_prefix(&local.mount.root).unwrap_or(Path::new(""));
+        return operand.refusal(format!(
+            "this may be a path in {cause}; write /.{} for that cluster, or change to {} and write \
+             ./{} for the mount",
+            Path::new("/").join(operand.path()).display(),
+            local.mount.point.display(),
+            below.display()
+        ));
+    }
+    Failure::new(format!(
+        "some paths are local, but the others may be in another cluster: {cause}; write all paths \
+         as local ones, or pass --nodes"
+    ))
+}
+
+/// Routes a command of which no path is known to lead into a mount.
+fn for_cluster_paths(global: &Global, operands: &Operands) -> Result<Route, Failure> {
+    use ClusterCommand::{Df, Sessions, Status, Top};
+    let command = operands.command;
+    let found = discover(global);
+    if may_use_mount(global, command)
+        && let Some(route) = through_mount(global, found.as_ref().ok(), operands)
+    {
+        return Ok(route);
+    }
+
+    let found = match found {
+        Err(why) if matches!(command, Status { .. } | Sessions | Top | Df { .. }) => {
+            for_diagnosis(global, why)?
+        }
+        found => found?,
+    };
+    open(found, command).map(Route::Direct)
 }
 
 /// The mount for a command without local paths, if the cluster that was `found` is of no use.
 fn through_mount(global: &Global, found: Option<&Global>, operands: &Operands) -> Option<Route> {
-    if !may_use_mount(global, operands.command) {
+    let source = source(global);
+    let may_replace_default = |mount_shows_default| {
+        let facts =
+            Facts { source, is_local: false, is_default_usable: false, mount_shows_default };
+        decide(facts) == Choice::Mounted
+    };
+
+    if operands.mounts.is_empty() {
+        let places = keyless::places_in_dfs(operands)?;
+        let named = global.named.concat();
+        let is_named = |place: &&Path| overlap(&keyless::members(place), &named);
+        let is_needed = !found.is_some_and(|it| is_usable(it, None))
+            && may_replace_default(!named.is_empty() && places.iter().all(is_named));
+        return is_needed.then_some(Route::Mount(None));
+    }
+
+    let mount = implied_mount(operands)?;
+    let is_guess = source == Source::Machine
+        && !found.is_some_and(|found| overlap(&nodes_of(&mount), &found.nodes));
+    if is_guess && operands.list.iter().any(|it| it.role != Role::Read) {
         return None;
     }
-    if operands.mounts.is_empty() {
-        let is_inside =
-            keyless::is_in_dfs(operands) && !found.is_some_and(|it| is_usable(it, None));
-        return is_inside.then_some(Route::Mount(None));
+    if found.is_some_and(|it| is_usable(it, Some(&mount)) || choose_mounted(&mount, None).is_ok()) {
+        return None;
     }
-    let mount = working_mount().ok()?.or_else(|| {
-        // As in discovery, only root's mounts are trusted.
+    let is_meant = cluster_of(&mount).is_ok() && may_replace_default(shows_default(global, &mount));
+    is_meant.then_some(Route::Mount(Some(mount)))
+}
+
+/// The mount of the working directory, or else the only one that root has mounted. As in
+/// discovery, other users' mounts are not trusted.
+fn implied_mount(operands: &Operands) -> Option<MountEntry> {
+    working_mount().ok()?.or_else(|| {
         let mut all = operands.mounts.iter().filter(|it| it.is_dfs() && it.user() == Some(0));
         let first = all.next()?;
-        let is_meant = operands.list.iter().all(|it| it.role == Role::Read)
-            || found.is_some_and(|found| lists_any(first, &found.nodes));
-        (is_meant && all.all(|other| other.minor == first.minor)).then(|| first.clone())
-    })?;
-    // Without a key, nodes do not say which cluster they form. `status` and `df` name their source.
-    let is_locked_out = |found: &Global| {
-        found.secret_file.is_none() && !probe::all_refuse(&found.nodes, Duration::ZERO)
-    };
-    let is_needed = (may_mean(global, &mount)
-        || operands.list.is_empty() && found.is_some_and(is_locked_out))
-        && found
-            .is_none_or(|it| !is_usable(it, Some(&mount)) && choose_mounted(&mount, None).is_err());
-    (is_needed && cluster_of(&mount).is_ok()).then_some(Route::Mount(Some(mount)))
+        all.all(|other| other.minor == first.minor).then(|| first.clone())
+    })
 }
 
-/// Whether neither `DFS_NODES` nor the working directory suggests another cluster than `mount`.
-fn may_mean(global: &Global, mount: &MountEntry) -> bool {
+/// Whether `mount` is known to show the default cluster. Without a key, nodes do not say which
+/// cluster they form, so this compares addresses.
+fn shows_default(global: &Global, mount: &MountEntry) -> bool {
     let named = global.named.concat();
-    (named.is_empty() || lists_any(mount, &named))
-        && working_mount().is_ok_and(|here| here.is_none_or(|here| here.minor == mount.minor))
+    if !named.is_empty() {
+        let has_member = || overlap(&keyless::members(&mount.point), &named);
+        return overlap(&nodes_of(mount), &named) || cluster_of(mount).is_ok_and(|_| has_member());
+    }
+
+    let Ok(Some(here)) = working_mount() else { return false };
+    here.minor == mount.minor
+        || matches!((cluster_of(&here), cluster_of(mount)), (Ok(Some(a)), Ok(Some(b))) if a == b)
 }
 
-fn lists_any(mount: &MountEntry, nodes: &[Address]) -> bool {
-    listed_nodes(mount).iter().any(|node| nodes.contains(node))
+/// The nodes that the mount table lists for a mount of root or of this user.
+fn nodes_of(mount: &MountEntry) -> Vec<Address> {
+    if !mount.is_dfs() || mount.user() != Some(geteuid().as_raw()) {
+        return listed_nodes(mount);
+    }
+    mount.source.split(',').filter_map(|text| address::parse(text, None).ok()).collect()
+}
+
+/// Whether the lists have a node in common, possibly under different names.
+fn overlap(members: &[Address], nodes: &[Address]) -> bool {
+    let members = Vec::from_iter(members.iter().map(Address::to_string));
+    let members = Vec::from_iter(members.iter().map(String::as_str));
+    nodes.iter().any(|node| is_among(&node.to_string(), &members))
 }
 
 /// Silent nodes may only be slow. But a user who has no key, and no other way to the cluster of
@@ -179,13 +331,16 @@ pub fn for_local(global: &Global, command: &LocalCommand) -> Result<Global, Fail
     }
 }
 
-/// The likeliest cluster after [`discover`] has failed, for a command that only reports on it.
+/// The nodes of the working directory's mount after [`discover`] has failed, for a command that
+/// only reports on them.
 fn for_diagnosis(global: &Global, why: Failure) -> Result<Global, Failure> {
-    let listed = working_mount().ok().flatten().as_ref().map(listed_nodes).unwrap_or_default();
+    let listed = working_mount().ok().flatten().as_ref().map(nodes_of).unwrap_or_default();
+    if listed.is_empty() {
+        return Err(why);
+    }
+
     let given = secret(global, None);
     let seeds = match local_node::choose(Vec::new(), given.clone()) {
-        Ok(seeds) if listed.is_empty() => seeds,
-        Err(_) if listed.is_empty() => return Err(why),
         Ok((_, secret)) if admits(&listed, secret.as_deref()) == Some(true) => (listed, secret),
         _ => (listed, given),
     };

@@ -60,7 +60,7 @@ pub fn refuse_ambiguous(store: &Store, operands: &Operands) -> Result<(), Failur
         let is_ambiguous = match (here, MountedPath::find(&operands.mounts, path)) {
             (Some((here, _)), Some((local, _))) if here.mount.minor == local.mount.minor => {
                 let meant = from_root(&local.in_cluster)?;
-                meant != literal && role.fits(store, &meant)
+                meant != literal && role.fits(store, &meant)?
             }
             (Some(_), _) => match role {
                 Role::Read | Role::Change => path.exists(),
@@ -69,7 +69,9 @@ pub fn refuse_ambiguous(store: &Store, operands: &Operands) -> Result<(), Failur
             },
             _ if role == Role::Read => false,
             _ if matches!(operands.command, ClusterCommand::Restore { to: None, .. }) => false,
-            (None, Some((local, entrance))) if Role::Read.fits(store, &from_root(&entrance)?) => {
+            (None, Some((local, entrance)))
+                if Role::Read.fits(store, &from_root(&entrance)?)? =>
+            {
                 check_namesake(store, operand, &local)?;
                 false
             }

@@ -28,14 +28,14 @@ const ATTEMPTS_MAX: u32 = 3;
 
 /// One row of the listing.
 pub struct Snapshot {
-    path: String,
-    totals: Totals,
-    /// Bytes that are no longer in the live directory. They may be shared with other snapshots.
-    retained: u64,
+    pub path: String,
+    pub totals: Totals,
+    /// Bytes that are no longer in the live directory, if known. Other snapshots may share them.
+    pub retained: Option<u64>,
     /// The metadata that taking the snapshot added, if known.
-    metadata: Option<u64>,
-    age: Duration,
-    is_partial: bool,
+    pub metadata: Option<u64>,
+    pub age: Duration,
+    pub is_partial: bool,
 }
 
 /// Lists all snapshots, or only those in the subtree `below`.
@@ -135,7 +135,7 @@ fn measure(
         rows.push(Snapshot {
             path: format!("{}/.snap/{name}", item.path.trim_end_matches('/')),
             totals,
-            retained: blocks.min(totals.blocks).saturating_mul(BLOCK_BYTES),
+            retained: Some(blocks.min(totals.blocks).saturating_mul(BLOCK_BYTES)),
             metadata: image_bytes.map(|bytes| bytes + size.root_bytes),
             age: Duration::from_secs(now.seconds.saturating_sub(root.ctime.seconds).max(0) as u64),
             is_partial: root.xattrs.has(XattrFlags::PARTIAL),
@@ -241,9 +241,10 @@ pub fn text(all: &[Snapshot]) -> String {
     });
     let row = |Snapshot { path, totals, retained, metadata, age, is_partial }: &Snapshot| {
         let note = if *is_partial { "  (missing changes from an unresponsive mount)" } else { "" };
-        let mut cells = [totals.bytes, *retained].map(format::size_text).to_vec();
+        let size = |bytes: Option<u64>| bytes.map_or("-".to_string(), format::size_text);
+        let mut cells = [Some(totals.bytes), *retained].map(size).to_vec();
         cells.push(format::duration_text(*age));
-        cells.extend(has_column.then(|| metadata.map_or("-".to_string(), format::size_text)));
+        cells.extend(has_column.then(|| size(*metadata)));
         // Any user can name a snapshot, and must not be able to forge rows.
         cells.push(printable(path) + note);
         cells

@@ -25,6 +25,8 @@ use crate::timeout::Timeout;
 pub const CLUSTER_ATTRIBUTE: &CStr = c"system.dfs.cluster";
 /// How often to greet nodes that do not answer in time.
 const PROBE_ROUNDS: usize = 3;
+const ADVICE: &str =
+    "name a cluster with --nodes and, if it has a secret, a key with --secret-file";
 
 /// Like [`local_node::choose`], but unless `nodes` names a cluster, the mount that holds the
 /// working directory decides. Fails rather than fall back to another cluster.
@@ -39,22 +41,38 @@ pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<
 
 /// Finds the cluster of `mount`. The error continues a sentence about a path in that mount.
 pub fn choose_mounted(mount: &MountEntry, secret: Option<PathBuf>) -> Result<Seeds, String> {
-    let refusal = |reason: &str| {
-        format!(
-            "is in the mount at {}, {reason}; name a cluster with --nodes and, if it has a secret, \
-             --secret-file",
-            mount.point.display()
-        )
-    };
+    let refusal =
+        |reason: String| format!("is in the mount at {}, {reason}", mount.point.display());
     match cluster_of(mount) {
-        Ok(Some(cluster)) => seeds_of(cluster, mount, secret.clone()).ok_or_else(|| {
-            refusal(&match secret.and_then(|file| SecretFile::open(&file).err()) {
-                Some(error) => format!("but the key is unusable ({error})"),
-                None => "whose cluster is down, or has nodes or a key unknown to you".into(),
-            })
-        }),
+        Ok(Some(cluster)) => seeds_of(cluster, mount, secret.clone())
+            .ok_or_else(|| refusal(why_unusable(mount, secret.as_deref()))),
         Ok(None) => local_node::choose(Vec::new(), secret),
-        Err(error) => Err(refusal(&format!("which does not answer ({})", error_text(&error)))),
+        Err(error) => {
+            Err(refusal(format!("which does not answer ({}); {ADVICE}", error_text(&error))))
+        }
+    }
+}
+
+/// Explains why no node of the cluster of `mount` has admitted the holder of `secret`.
+fn why_unusable(mount: &MountEntry, secret: Option<&Path>) -> String {
+    let key = match secret.map(SecretFile::open).transpose() {
+        Ok(key) => key,
+        Err(error) => return format!("but the key is unusable ({error}); {ADVICE}"),
+    };
+
+    let answers = probe::greet(&listed_nodes(mount), key);
+    let is_rejected = answers.values().any(|answer| *answer == Some(ClusterId(0)));
+    match (is_rejected, secret) {
+        (true, None) => "but this needs a key; pass one with --secret-file".into(),
+        (true, Some(file)) => format!("whose cluster rejects the key {}", file.display()),
+        (false, None) if answers.is_empty() => {
+            "but this needs a key, if the cluster has a secret, \
+            and a node that you can reach; name a cluster with --nodes and --secret-file"
+                .into()
+        }
+        (false, _) => {
+            format!("but this needs a connection to its nodes, and none was found; {ADVICE}")
+        }
     }
 }
 

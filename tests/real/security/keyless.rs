@@ -3,72 +3,15 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::Path;
-use std::process::Command;
 
 use dfs_proto::internal::mount_commands;
 use dfs_proto::random::Random;
 use dfs_test_support::posix::{ACCESS_ACL, User, acl, as_user, errno, set_xattr, xattr};
-use dfs_test_support::{
-    Cluster, CommandResult, Mount, Options, TempDir, install, names, program, require, run,
-    seed_count, seeds,
-};
+use dfs_test_support::{Mount, names, require, seed_count, seeds};
 
-use crate::cli::DETACH_OTHER_MOUNTS;
+use super::site::Site;
 
 const ANN: User = User { uid: 1001, gid: 2001, groups: &[2002], umask: 0o022 };
-/// Defines `ann COMMAND`, and `refuses TEXT COMMAND`.
-const PRELUDE: &str = r#"
-    ann() { setpriv --reuid=1001 --regid=2001 --groups=2002 "$@"; }
-    refuses() {
-        if said=$("${@:2}" 2>&1); then return 1; fi
-        [[ $said == *"$1"* ]]
-    }
-"#;
-
-/// A secured cluster with the directory `team`, which belongs to Ann.
-struct Site {
-    mount: Mount,
-    cluster: Cluster,
-    temp: TempDir,
-    key: &'static str,
-}
-
-impl Site {
-    fn start(mount: fn(&[&str]) -> Mount, options: &str) -> Site {
-        let temp = TempDir::new();
-        fs::set_permissions(temp.path(), Permissions::from_mode(0o755)).unwrap();
-        install(&program("dfs"), &temp.path().join("dfs"));
-        let key: &str = temp.path().join("key").display().to_string().leak();
-        run("dfs", &["keygen", key], None).ok();
-        let extra = vec!["--secret-file", key];
-        let cluster = Cluster::start_with(1, Options { extra, ..Options::default() });
-        let mount = mount(&["--secret-file", key, "-o", options, &cluster.addresses()]);
-        let site = Site { mount, cluster, temp, key };
-        site.run("chmod 755 .; install -d -o 1001 -g 2001 team").ok();
-        site
-    }
-
-    /// Runs a script as root in the mount `$M`. `$ADMIN` has the key.
-    fn run(&self, script: &str) -> CommandResult {
-        self.run_with(Command::new("bash"), script)
-    }
-
-    /// Likewise in a new mount namespace, without the mounts of other tests.
-    fn run_isolated(&self, script: &str) {
-        let mut unshare = Command::new("unshare");
-        unshare.args(["--mount", "bash"]);
-        self.run_with(unshare, &format!("{DETACH_OTHER_MOUNTS}\n{script}")).ok();
-    }
-
-    fn run_with(&self, mut bash: Command, script: &str) -> CommandResult {
-        let (temp, nodes) = (self.temp.path(), self.cluster.addresses());
-        bash.args(["-exc", &format!("{PRELUDE}{script}")]).current_dir(self.mount.path());
-        bash.env_clear().env("PATH", format!("{}:/usr/bin:/usr/sbin:/bin", temp.display()));
-        bash.env("ADMIN", format!("dfs --nodes {nodes} --secret-file {}", self.key));
-        let output = bash.env("M", self.mount.path()).env("T", temp).output().unwrap();
-        CommandResult { line: script.into(), output }
-    }
-}
 
 #[test]
 fn commands_work_where_the_user_stands() {
@@ -123,13 +66,15 @@ fn a_container_stays_within_its_bind_mounts() {
         done
         without_capabilities() { setpriv --bounding-set=-all "$@"; }
         mkdir admin; cp -a tree admin
-        refuses 'must own' without_capabilities dfs fork ./tree ./admin/copy
+        says 'other users' without_capabilities dfs fork ./tree ./admin/copy
+        [[ -z $(find admin/copy ! -uid 0) ]]
         refuses denied without_capabilities dfs rm -r ./admin/tree
         dfs fork ./admin ./all
 
         mount --bind -o ro tree/sub tree/sub
         refuses 'mount point' pod dfs rm -r ./tree; test -e tree/sub/f
-        refuses 'mount point' pod dfs fork ./tree ./copy
+        mount -t tmpfs none tree/sub; says 'mount point' pod dfs fork ./tree ./visible
+        test -d visible/sub -a ! -e visible/sub/f; umount tree/sub
         refuses 'mount point' pod dfs snapshot . v2
         pod dfs snapshot ./free v1; pod dfs rm -r ./free; test ! -e free
 
@@ -205,7 +150,9 @@ fn modes_on_a_read_only_mount_bind_the_owner() {
             chmod $change; refuses denied ann dfs fork $T/ro ./copy; chmod 700 ${change#* }
         done
         chmod 0 source/sub; refuses denied ann dfs du $T/ro; dfs fork $T/ro ./by-root
-        chmod 500 source/sub; ann dfs fork $T/ro ./copy; test -f copy/sub/last"#,
+        chmod 500 source/sub; silent ann dfs fork $T/ro ./copy; test -f copy/sub/last
+        chmod 0 {source,copy}/sub/last; refuses denied ann dfs fork $T/ro/sub ./inner
+        silent ann dfs fork ./copy ./unrelated"#,
     );
 }
 
@@ -215,7 +162,7 @@ fn the_mount_table_of_a_user_namespace_is_not_trusted() {
     Site::start(Mount::with, "allow_other").run_isolated(
         r#"mkdir -p tree/sub; dfs snapshot ./tree v1
         rootless() { unshare --user --map-root-user --mount "$@"; }
-        refuses 'user namespace' rootless dfs fork ./tree ./copy
+        says 'user namespace' rootless dfs fork ./tree ./copy
         refuses 'user namespace' rootless dfs snapshot ./tree v2
         refuses 'No such device' rootless mkdir tree/.snap/v2
         rootless dfs du ./tree; rootless dfs rm -r ./tree; test ! -e tree"#,
@@ -223,7 +170,7 @@ fn the_mount_table_of_a_user_namespace_is_not_trusted() {
 }
 
 const UNKNOWN_CALLER: &str = "cd team; ann mkdir -p tree/sub
-    refuses 'cannot identify' ann dfs fork ./tree ./copy
+    says 'cannot identify' ann dfs fork ./tree ./copy; ann rmdir copy/sub copy
     refuses 'cannot identify' ann dfs snapshot ./tree v1
     mkdir tree/sub/{root,root/file}; refuses denied ann dfs rm -r ./tree; [[ $(ls) == tree ]]";
 
@@ -326,10 +273,13 @@ fn random_permissions_allow_no_more_than_ordinary_tools() {
 
         let is_forked = ann(format!("dfs fork {ours}/a {ours}/b/new")).code() == 0;
         let is_copied = ann(format!("cp -a {theirs}/a {theirs}/b/new")).code() == 0;
-        assert!(is_forked || !(is_copied && owns_all), "seed {seed}");
+        assert!(is_forked == is_copied || is_forked && owns_all, "seed {seed}");
         assert_eq!(site.mount.path().join(&ours).join("b/new").exists(), is_forked);
-        if is_forked {
-            assert!(owns_all && !list(&format!("{theirs}/b/new")).is_empty(), "seed {seed}");
+        if is_forked && !owns_all {
+            let [fork, copy] = [&ours, &theirs].map(|side| list(&format!("{side}/b/new")));
+            assert_eq!(fork, copy, "seed {seed}");
+        } else if is_forked {
+            assert!(!list(&format!("{theirs}/b/new")).is_empty(), "seed {seed}");
             assert_eq!(list(&format!("{ours}/b/new")), source, "seed {seed}");
         }
         site.run(&format!("rm -rf {ours}/b/new {theirs}/b/new")).ok();

@@ -4,8 +4,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fmt, io};
 
+use dfs_proto::internal::mount_commands::INODE;
+
 use crate::failure::Failure;
 use crate::host::mounts::directory_of;
+
+/// Anybody who can read a directory can measure it with this attribute. Mounts then flush their
+/// changes below it.
+pub const USAGE: &str = "user.dfs.usage";
 
 pub fn read(path: &Path, attribute: &str) -> io::Result<Option<String>> {
     Ok(xattr::get_deref(path, attribute)?.map(|value| String::from_utf8_lossy(&value).into()))
@@ -15,6 +21,19 @@ pub fn read(path: &Path, attribute: &str) -> io::Result<Option<String>> {
 pub fn numbers<const N: usize>(value: &str) -> [Option<u64>; N] {
     let mut fields = value.split(' ');
     [(); N].map(|()| fields.next()?.parse().ok())
+}
+
+/// Like [`numbers`], for an attribute that an older mount may lack.
+pub fn read_numbers<const N: usize>(path: &Path, attribute: &str) -> [Option<u64>; N] {
+    numbers(&read(path, attribute).ok().flatten().unwrap_or_default())
+}
+
+/// Whether a directory holds snapshots. On an older mount, this has to go by its name.
+pub fn is_snapdir(path: &Path) -> bool {
+    match read_numbers(path, INODE) {
+        [_, Some(flag)] => flag == 1,
+        _ => path.canonicalize().is_ok_and(|real| real.ends_with(".snap")),
+    }
 }
 
 /// Gives this thread's next `mkdir` or `rmdir` of `path` the meaning of `attribute`.
@@ -31,10 +50,7 @@ pub fn explain(what: impl fmt::Display, error: &io::Error) -> Failure {
              namespace, or it has the option idmap, or cannot see your process or its mounts"
         }
         libc::EDEADLK => "this needs a key, because the directory may contain a mount point",
-        libc::EXDEV => "the paths are on different mounts, or their quotas would be nested",
-        libc::EPERM => {
-            "operation not permitted; you must own the directory, and for a fork all its contents"
-        }
+        libc::EPERM => "operation not permitted; you must own the directory",
         _ => return Failure::local(what, error),
     };
     Failure::new(format!("{what}: {cause}"))

@@ -6,11 +6,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
 
-use dfs_proto::internal::mount_commands::{FORK, OUTCOME, SNAPDIR, SNAPSHOT};
+use dfs_proto::internal::mount_commands::{FORK, OUTCOME, SNAPDIR, SNAPSHOT, TOTALS};
 use dfs_proto::types::Name;
 
 use super::attributes::{announce, explain, read};
-use crate::commands::fork::warn_of_partial;
+use super::copy;
+use crate::commands::fork::{NOT_OWNER, TOO_DEEP, warn_of_partial};
 use crate::failure::Failure;
 use crate::host::mounts::directory_of;
 
@@ -18,8 +19,28 @@ use crate::host::mounts::directory_of;
 const ATTEMPTS_MAX: usize = 10;
 
 pub fn fork(source: &Path, target: &Path) -> Result<(), Failure> {
-    let what = format!("cannot fork {} to {}", source.display(), target.display());
-    create(FORK, source, target).map_err(|error| explain(what, &error))
+    // Linux locks the target's directory during the fork, and delays signals. Measuring the source
+    // first does the waiting for other mounts, and finds other users' files, without that lock.
+    let forked = match read(source, TOTALS) {
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => Err(error),
+        _ => create(FORK, source, target),
+    };
+    let Err(error) = forked else { return Ok(()) };
+
+    let reason = match error.raw_os_error().unwrap_or_default() {
+        libc::EPERM => NOT_OWNER,
+        libc::ELOOP => TOO_DEEP,
+        libc::ENXIO => "the mount cannot identify you, as in a user namespace",
+        libc::EDEADLK => "it may contain a mount point",
+        libc::EXDEV => "the paths are on different mounts, or their quotas would be nested",
+        libc::EACCES => "a read-only mount shows it, and you may not be able to read all of it",
+        libc::EOPNOTSUPP => "the mount or the nodes are of an older release",
+        _ => {
+            let what = format!("cannot fork {} to {}", source.display(), target.display());
+            return Err(Failure::local(what, &error));
+        }
+    };
+    copy::run(source, target, reason)
 }
 
 pub fn snapshot(directory: &Path, name: &OsStr) -> Result<(), Failure> {

@@ -1,11 +1,13 @@
 //! Runs commands through a mount, for users who have no key or cannot reach the nodes.
 //!
 //! Nothing here is trusted: Linux and the mount check each call. Where the mount refuses to handle
-//! a whole subtree at once, `du` and `rm` use ordinary calls.
+//! a whole subtree at once, `fork`, `du` and `rm` use ordinary calls.
 
 mod attributes;
 mod clone;
-mod remove;
+pub mod copy;
+mod diff;
+pub mod remove;
 mod reports;
 mod usage;
 
@@ -14,11 +16,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use dfs_client::internal::LastLink;
+use dfs_proto::internal::mount_commands::NODES;
+use dfs_proto::types::Address;
 use dfs_runtime::internal::CLUSTER_ATTRIBUTE;
 use dfs_runtime::mountinfo::MountEntry;
+use dfs_runtime::options::parse_addresses;
 
 use super::operands::{Operand, Operands};
-use super::slips;
+use super::{rm, slips};
 use crate::args::ClusterCommand;
 use crate::failure::Failure;
 use crate::host::mounts::{MountedPath, directory_of, is_bare};
@@ -30,27 +35,40 @@ pub fn supports(command: &ClusterCommand) -> bool {
         Du { .. }
             | Df { breakdown: false }
             | Fork { .. }
-            | Snapshot { name: Some(_), .. }
+            | Snapshot { .. }
+            | Diff { .. }
             | Rm { .. }
             | Quota { size: None, files: None, .. }
             | Status { .. }
     )
 }
 
-/// Whether the command's paths, or else the working directory, are in dfs. For containers without
-/// /proc, which have no mount table.
-pub fn is_in_dfs(operands: &Operands) -> bool {
+fn is_in_dfs(path: &Path) -> bool {
     let name = OsStr::from_bytes(CLUSTER_ATTRIBUTE.to_bytes());
-    let answers = |path: &Path| xattr::get_deref(path, name).is_ok_and(|it| it.is_some());
-    let is_inside = |it: &Operand| {
-        !is_bare(it.path())
-            && answers(if it.last == LastLink::Keep { directory_of(it.path()) } else { it.path() })
-    };
-    if operands.list.is_empty() {
-        answers(Path::new("."))
-    } else {
-        operands.list.iter().all(is_inside)
+    xattr::get_deref(path, name).is_ok_and(|it| it.is_some())
+}
+
+/// The command's paths or their directories, or else the working directory, if all are in dfs. For
+/// containers without /proc, which have no mount table.
+pub fn places_in_dfs<'a>(operands: &'a Operands) -> Option<Vec<&'a Path>> {
+    if operands.list.iter().any(|it| is_bare(it.path())) {
+        return None;
     }
+
+    let mut places = Vec::from_iter(operands.list.iter().map(|it| match it.last {
+        LastLink::Keep => directory_of(it.path()),
+        _ => it.path(),
+    }));
+    if places.is_empty() {
+        places.push(Path::new("."));
+    }
+    places.iter().all(|place| is_in_dfs(place)).then_some(places)
+}
+
+/// The nodes of the cluster that holds `path`. Empty if the mount does not say.
+pub fn members(path: &Path) -> Vec<Address> {
+    let list = attributes::read(path, NODES).ok().flatten();
+    list.and_then(|list| parse_addresses(&list).ok()).unwrap_or_default()
 }
 
 /// Runs a command that [`supports`] accepts. `mount` is `None` if there is no mount table.
@@ -60,6 +78,7 @@ pub fn run(mount: Option<&MountEntry>, operands: &Operands, json: bool) -> Resul
     let paths = operands.list.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
     let shown = Vec::from_iter(operands.list.iter().map(Operand::path));
     let point = mount.map_or(Path::new("."), |mount| &mount.point);
+
     match operands.command {
         ClusterCommand::Du { depth, allocated, by_owner, .. } => {
             let mut report = usage::Report::new(*depth, *by_owner);
@@ -68,9 +87,14 @@ pub fn run(mount: Option<&MountEntry>, operands: &Operands, json: bool) -> Resul
         }
         ClusterCommand::Fork { .. } => clone::fork(&paths[0], &paths[1]),
         ClusterCommand::Snapshot { name: Some(name), .. } => clone::snapshot(&paths[0], name),
+        ClusterCommand::Snapshot { .. } => {
+            let default = if is_in_dfs(Path::new(".")) { Path::new(".") } else { point };
+            reports::snapshots(paths.first().map_or(default, PathBuf::as_path), json)
+        }
+        ClusterCommand::Diff { .. } => super::diff::print(&diff::run(&paths[0], &paths[1])?, json),
         ClusterCommand::Rm { recursive, force, .. } => {
             operands.list.iter().try_for_each(|it| slips::require_entry(operands, it))?;
-            paths.iter().try_for_each(|path| remove::run(path, *recursive, *force))
+            rm::each(&operands.list, |it| remove::run(&locate(it)?, *recursive, *force))
         }
         ClusterCommand::Quota { .. } => reports::quota(&paths[0], shown[0], json),
         ClusterCommand::Df { .. } => reports::df(point, json),
@@ -86,8 +110,9 @@ fn locate(mount: &MountEntry, operands: &Operands, operand: &Operand) -> Result<
     };
     let path = operand.path();
     let is_at_root = || {
-        MountedPath::find(&operands.mounts, Path::new("."))
-            .is_some_and(|(here, _)| here.in_cluster == Path::new("/"))
+        MountedPath::find(&operands.mounts, Path::new(".")).is_some_and(|(here, _)| {
+            here.mount.minor == mount.minor && here.in_cluster == Path::new("/")
+        })
     };
     let found = match operand.local() {
         Some(local) if operand.last != LastLink::Keep && path.is_symlink() => {

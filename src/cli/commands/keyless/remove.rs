@@ -7,20 +7,22 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
-use dfs_proto::internal::mount_commands::REMOVE;
+use dfs_proto::internal::mount_commands::{REMOVE, TOTALS};
 use nix::dir::{Dir, Type};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::stat::{Mode, fstat};
-use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
+use nix::unistd::{AccessFlags, UnlinkatFlags, access, unlinkat};
 
-use super::attributes::announce;
+use super::attributes::{announce, is_snapdir, numbers, read};
 use crate::failure::Failure;
 use crate::host::mounts::directory_of;
+use crate::interrupt;
 use crate::store::TreePath;
 
 /// Each level takes a descriptor and a stack frame.
-const DEPTH_MAX: usize = 2048;
+pub(super) const DEPTH_MAX: usize = 2048;
 
 pub fn run(written: &Path, recursive: bool, force: bool) -> Result<(), Failure> {
     // With a trailing slash, Linux would follow a link.
@@ -31,27 +33,71 @@ pub fn run(written: &Path, recursive: bool, force: bool) -> Result<(), Failure> 
         Err(error) if force && error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found.map_err(failed)?,
     };
+
     if !found.is_dir() && !means_directory {
         return fs::remove_file(path).map_err(failed);
+    }
+    // rmdir(2) would remove a snapshot with all its contents.
+    let is_snapshot = found.is_dir() && is_snapdir(directory_of(path));
+    if is_snapshot && !recursive && fs::read_dir(path).map_err(failed)?.next().is_some() {
+        return Err(failed(Errno::ENOTEMPTY.into()));
     }
     if !found.is_dir() || !recursive || path.file_name().is_none() {
         return fs::remove_dir(path).map_err(failed);
     }
-    let is_allowed = geteuid().is_root() || is_unprotected(path).unwrap_or(false);
-    if is_allowed && announce(REMOVE, path).and_then(|()| fs::remove_dir(path)).is_ok() {
+
+    if !is_snapshot && may_remove_at_once(path) && remove_at_once(path).is_ok() {
         return Ok(());
     }
     let device = directory_of(path).metadata().map_err(failed)?.dev();
+    allow_deep_trees();
     remove_directory(AT_FDCWD, path.as_os_str(), path, device)
 }
 
-/// Whether all directories of a tree give their owner full access. The mount would not insist,
-/// since the owner may change that, but users write-protect directories against `rm -r`.
+/// Removes a tree that the user owns entirely, whatever its modes.
+pub(super) fn remove_at_once(path: &Path) -> io::Result<()> {
+    announce(REMOVE, path)?;
+    fs::remove_dir(path)
+}
+
+/// The mount ignores the modes in a tree, since its owner may change them. But users write-protect
+/// directories against `rm -r`.
+fn may_remove_at_once(path: &Path) -> bool {
+    match read(path, TOTALS).map(|value| numbers(&value.unwrap_or_default())) {
+        Ok([_, _, _, _, Some(1)]) => true,
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENXIO)) => false,
+        // The cluster may not know the modes: it is full, or an older release made the fork.
+        _ => is_unprotected(path).unwrap_or(false),
+    }
+}
+
+/// Raises the limit on descriptors, which is often below [`DEPTH_MAX`].
+pub(super) fn allow_deep_trees() {
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
+    }
+}
+
+/// The entries of a directory, without `.` and `..`.
+pub(super) fn list(directory: &mut Dir) -> nix::Result<Vec<(OsString, Option<Type>)>> {
+    let mut entries = Vec::new();
+    for entry in directory.iter() {
+        let entry = entry?;
+        let name = OsStr::from_bytes(entry.file_name().to_bytes());
+        if name != "." && name != ".." {
+            entries.push((name.into(), entry.file_type()));
+        }
+    }
+    Ok(entries)
+}
+
+/// Whether the user has full access to all directories of a tree.
 fn is_unprotected(root: &Path) -> io::Result<bool> {
     let mut unvisited = vec![root.to_path_buf()];
     while let Some(path) = unvisited.pop() {
         let found = path.symlink_metadata()?;
-        if found.mode() & 0o700 != 0o700 {
+        let full = AccessFlags::R_OK | AccessFlags::W_OK | AccessFlags::X_OK;
+        if found.mode() & 0o700 != 0o700 && access(&path, full).is_err() {
             return Ok(false);
         }
         // A directory with two links has no subdirectories.
@@ -86,14 +132,13 @@ fn remove_directory(
     } else if path.components().count() > DEPTH_MAX {
         return Err(failure(path, io::Error::other("directories are nested too deeply")));
     }
-    let entries = directory.iter().map(|entry| {
-        entry.map(|it| (OsStr::from_bytes(it.file_name().to_bytes()).into(), it.file_type()))
-    });
-    let entries: Vec<(OsString, _)> = entries.collect::<Result<_, _>>().map_err(failed)?;
+
+    let entries = list(&mut directory).map_err(failed)?;
     let descend =
         |name: &OsStr| remove_directory(directory.as_fd(), name, &path.join(name), device);
     let mut result = Ok(());
-    for (name, kind) in entries.iter().filter(|(name, _)| name != "." && name != "..") {
+    for (name, kind) in &entries {
+        interrupt::check().map_err(|_| Failure::Interrupted)?;
         result = result.and(match kind {
             Some(Type::Directory) => descend(name),
             _ => unlink(directory.as_fd(), name, UnlinkatFlags::NoRemoveDir)
@@ -101,6 +146,7 @@ fn remove_directory(
         });
     }
     result?;
+
     match rmdir() {
         // Listings omit the snapshots. An empty `.snap` goes with its directory.
         Err(Errno::ENOTEMPTY) => {

@@ -1,19 +1,23 @@
-//! `dfs quota`, `dfs df` and `dfs status` through a mount.
+//! `dfs quota`, `dfs df`, `dfs status` and the list of snapshots, through a mount.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
 
-use dfs_client::{Quota, QuotaLimits};
-use dfs_proto::internal::mount_commands::{HEALTH, QUOTA};
+use dfs_client::{Quota, QuotaLimits, Totals};
+use dfs_proto::internal::mount_commands::{HEALTH, INODE, QUOTA};
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::Space;
 use dfs_proto::wire::quota::QuotaUsage;
+use dfs_runtime::clock;
 use nix::sys::statvfs::statvfs;
 use serde_json::json;
 
-use super::attributes::{explain, numbers, read};
+use super::attributes::{USAGE, explain, is_snapdir, numbers, read, read_numbers};
 use crate::commands::operands::is_same_inode;
 use crate::commands::quota::{self, QuotaInfo};
+use crate::commands::snapshots::{self, Snapshot};
 use crate::commands::{df, status};
 use crate::failure::Failure;
 use crate::host::mounts::{path_in_cluster, real_path};
@@ -32,7 +36,7 @@ pub fn quota(path: &Path, shown: &Path, json: bool) -> Result<(), Failure> {
             path.metadata().is_ok_and(|it| it.dev() == device && is_same_inode(&it, directory.0))
         });
         // Measuring makes the mounts flush. If it fails, the usage is about a second old.
-        let _ = read(root.unwrap_or(path), "user.dfs.usage");
+        let _ = read(root.unwrap_or(path), USAGE);
         info.quota = fetch()?;
         info.quota_root = match root.map(Path::to_string_lossy) {
             Some(local) => path_in_cluster(&local).map_or(local.into(), |(_, path)| path),
@@ -46,6 +50,48 @@ fn parse_quota(value: &str) -> Option<Quota> {
     let [directory, names, blocks, files, bytes] = numbers(value);
     let counted = QuotaUsage { names: names?, blocks: blocks? };
     Some(Quota { directory: InodeId(directory?), limits: QuotaLimits { bytes, files }, counted })
+}
+
+/// Lists the snapshots of one directory. The leader's list would reveal other users' paths.
+pub fn snapshots(directory: &Path, json: bool) -> Result<(), Failure> {
+    let shown = directory.display();
+    let failed = |error| Failure::local(format!("cannot list the snapshots of {shown}"), &error);
+    fs::read_dir(directory).map_err(failed)?;
+
+    let snapdir = real_path(directory).join(".snap");
+    let mut all = Vec::new();
+    if snapdir.try_exists().map_err(failed)? && is_snapdir(&snapdir) {
+        for entry in fs::read_dir(snapdir).map_err(failed)? {
+            match entry.and_then(|entry| describe_snapshot(&entry.path())) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                snapshot => all.push(snapshot.map_err(failed)?),
+            }
+        }
+    }
+    all.sort_by(|a, b| a.path.cmp(&b.path));
+
+    print_either(json, || snapshots::json(&all), || snapshots::text(&all))?;
+    note(format!("without a key, this omits the snapshots of directories below {shown}"));
+    Ok(())
+}
+
+fn describe_snapshot(path: &Path) -> io::Result<Snapshot> {
+    let age = clock::wall().seconds.saturating_sub(path.metadata()?.ctime());
+    let usage = read(path, USAGE)?.unwrap_or_default();
+    let count = |key: &str| {
+        usage.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok()).unwrap_or(0)
+    };
+    let [_, _, is_partial] = read_numbers(path, INODE);
+
+    let local = path.to_string_lossy();
+    Ok(Snapshot {
+        path: path_in_cluster(&local).map_or(local.into(), |(_, path)| path),
+        totals: Totals { bytes: count("bytes="), names: count("files="), ..Totals::default() },
+        retained: None,
+        metadata: None,
+        age: Duration::from_secs(age.max(0) as u64),
+        is_partial: is_partial == Some(1),
+    })
 }
 
 /// Shows what df(1) does: for a volume, its quota.
