@@ -42,8 +42,12 @@ try() {
     local here=$prefix.try-$id-$1 status=0
     shift
     dfs fork "$dir/$base" "$here"
+    # Attempts that are kept inside DIR would otherwise double it with every run.
+    if [[ $prefix == "$dir/all" ]]; then
+        dfs rm -rf "$here"/all.try-????????-*
+    fi
     (cd "$here" && TRY=${here##*-} "$@") || status=$?
-    diff -qr --no-dereference "$dir/$base" "$here" || true
+    diff -qr --no-dereference --exclude="all.try-????????-*" "$dir/$base" "$here" || true
     if [[ $status == 0 ]]; then
         echo "$here"
     else

@@ -375,4 +375,10 @@ fn sandbox_example_works_in_bind_mounts() {
         umount2(hidden, MntFlags::MNT_DETACH).unwrap();
     }
     run(inner.path());
+    run(inner.path());
+    assert_eq!(
+        names(inner.path()).len(),
+        2,
+        "both attempts are kept, and neither contains the other"
+    );
 }
