@@ -3,5 +3,8 @@
 mod attacks;
 mod flood;
 mod keyless;
+mod outages;
+mod sandboxes;
 mod secrets;
+mod site;
 mod users;

@@ -1,0 +1,163 @@
+//! A team without keys uses forks and snapshots as sandboxes.
+
+use std::fs;
+
+use dfs_test_support::{Mount, require, workspace_root};
+
+use super::site::Site;
+
+/// A command of the tutorial, and the output that it shows.
+struct Step {
+    user: String,
+    command: String,
+    output: String,
+}
+
+fn tutorial() -> Vec<Step> {
+    let page = fs::read_to_string(workspace_root().join("src/cli/forks.md")).unwrap();
+    let examples = page.split("\n\n").filter(|it| it.starts_with("    ") && it.contains("$ "));
+
+    let mut steps: Vec<Step> = Vec::new();
+    for line in examples.flat_map(str::lines).map(|line| &line[4..]) {
+        if let Some((user, command)) = line.split_once("$ ") {
+            steps.push(Step { user: user.into(), command: command.into(), output: String::new() });
+        } else if line.starts_with(' ') {
+            steps.last_mut().unwrap().command += &format!("\n{line}");
+        } else {
+            steps.last_mut().unwrap().output += &format!("{line}\n");
+        }
+    }
+    steps
+}
+
+#[test]
+fn the_tutorial_works_as_written() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    site.run("chmod 1777 team").ok();
+    let run = |user: &str, command: &str| {
+        let quoted = command.replace('\'', r"'\''");
+        site.run(&format!("root() {{ \"$@\"; }}; cd team; {user} sh -c 'exec 2>&1; {quoted}'"))
+    };
+
+    let steps = tutorial();
+    for Step { user, command, output } in &steps {
+        let result = run(user, command);
+        let code = i32::from(command.starts_with("dfs diff"));
+        assert_eq!((result.code(), &result.stdout()), (code, output), "{command}");
+    }
+    assert_eq!(run("ann", "ls -A").text(), "accepted\nproject\nsandbox\ntemplate\n");
+    assert_eq!(run("ann", "cat project/notes; ls project/.snap").text(), "one\nbase\nv1\n");
+
+    let purge = steps.iter().find(|step| step.user == "root").unwrap();
+    run("root", &purge.command.replace("-ctime -7", "-newerct tomorrow")).ok();
+    assert_eq!(run("ann", "ls -A").text(), "");
+}
+
+#[test]
+fn an_inherited_key_changes_nothing_for_local_paths() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"mkdir -m 1777 run; cd run; bob mkdir -m 700 box-1; bob touch box-1/work
+        bob mkdir shared; bob touch shared/file
+        for role in monitor reader client; do
+            dfs keygen --secret-file $T/key --role $role $T/$role; chown 1001 $T/$role
+            export DFS_SECRET_FILE=$T/$role DFS_NODES=$(findmnt -no SOURCE $M)
+            says 'other users' ann dfs fork ./shared ./box-2
+            silent ann dfs snapshot ./box-2 v1; silent ann dfs fork $PWD/box-2 /run/box-3
+            refuses denied ann dfs rm -r ./box-*; [[ $(echo box-*) == box-1 ]]
+            refuses denied ann dfs rm -rf /missing $PWD/box-1
+        done
+        refuses denied ann dfs shell <<<'rm -r ./box-1'
+        test -e box-1/work; ann dfs --secret-file $T/client rm -r ./box-1; test ! -e box-1"#,
+    );
+}
+
+#[test]
+fn a_copied_fork_is_complete_or_absent() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"cd team; mkdir -p source/{locked,sub}; head -c 8M /dev/urandom >source/locked/data
+        truncate -s 1G source/sparse; echo end >>source/sparse; mkfifo source/fifo
+        ln -s missing source/link; install -m 4755 /dev/null program; chmod 555 source/locked
+        used() { $ADMIN sync; df --output=used -k . | tail -1; }
+        describe() { find $1 -printf '%P %M %T@ %l\n' -type f -printf '%P %s\n' | sort; }
+
+        before=$(used); says 'point in time' ann dfs fork ./source ./copy/
+        (($(used) - before < 1024)); cmp {source,copy}/locked/data
+        [[ $(describe source) == "$(describe copy)" && -z $(find copy ! -uid 1001) ]]
+        silent ann dfs fork ./copy ./second; refuses exists ann dfs fork ./source ./copy
+
+        mv program copy; says 'other users' ann dfs fork ./copy ./copy/sub/inner
+        [[ -z $(ls -A copy/sub/inner/sub) && $(stat -c %a copy/sub/inner/program) == 755 ]]
+
+        install -m 600 /dev/null source/sub/secret
+        refuses 'source/sub/secret: permission denied' ann dfs fork ./source ./partial
+        [[ $(ls -A | xargs) == 'copy second source' ]]"#,
+    );
+}
+
+#[test]
+fn an_interrupted_copy_leaves_nothing() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"mkdir 0; touch 0/{1..10}
+        for n in {1..16}; do mkdir $n; $ADMIN fork /$((n - 1)) /$n/a; mv $((n - 1)) $n/b; done
+        setpriv --reuid=1001 dfs fork ./16 ./team/copy &
+        until compgen -G 'team/.dfs-fork-*/*'; do kill -0 $!; sleep 0.05; done
+        kill $!; wait $! || [[ $? == 143 ]]; [[ -z $(ls -A team) ]]"#,
+    );
+}
+
+#[test]
+fn unrelated_mounts_make_no_command_visit_the_tree() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    site.run(
+        r#"cd team; ann mkdir -p 0/sub data/covered; ann touch 0/sub/file
+        for n in {1..11}; do
+            ann mkdir $n; $ADMIN fork ./$((n - 1)) ./$n/a; mv $((n - 1)) $n/b
+        done"#,
+    )
+    .ok();
+    let lookups = || {
+        let report = site.mount.report();
+        ["lookup", "opendir", "rmdir"].iter().filter_map(|key| report.get(*key)).sum::<u64>()
+    };
+
+    let before = lookups();
+    site.run_isolated(
+        r#"cd team; mkdir $T/ro; mount --bind -o ro data $T/ro; mount -t tmpfs none data/covered
+        ann dfs snapshot ./11 v1; silent ann dfs fork ./11/.snap/v1 ./fork; ann dfs du ./fork
+        ann touch fork/a/new; refuses 'A a/new' ann dfs diff ./11/.snap/v1 ./fork
+        ann dfs rm -r ./fork ./11; [[ $(ls) == data ]]"#,
+    );
+    let calls = lookups() - before;
+    assert!((1..200).contains(&calls), "{calls} calls for 6,000 directories");
+}
+
+#[test]
+fn reports_agree_with_those_for_a_key() {
+    require!(Fuse, UtilLinux);
+    Site::start(Mount::with, "allow_other").run_isolated(
+        r#"cd team; ann mkdir -p p/{same,gone,sub/deep}; ann ln -s a p/link
+        for file in same/f sub/deep/f mode type rewritten; do ann sh -c "echo 1 >p/$file"; done
+        ann dfs snapshot ./p v1; for fork in a b; do ann dfs fork ./p/.snap/v1 ./$fork; done
+        silent bob dfs diff ./a ./b
+
+        for fork in a b; do echo $fork >$fork/sub/deep/f; touch -r {p,$fork}/sub/deep/f; done
+        rm -r a/{gone,type}; mkdir -p a/{type,new/sub}; ln -sf b a/link; chmod +x a/mode
+        echo 1 >a/rewritten; chmod g+w a
+        for pair in './a ./b' './p/.snap/v1 ./a' './b ./p' './a/mode ./b/mode'; do
+            refuses modified bob dfs --json diff $pair
+            [[ $said == "$($ADMIN --json diff $pair)" ]]
+        done
+
+        known() { "$@" --json snapshot ./p | grep -oE '"(path|bytes|files|complete)":[^,}]*'; }
+        says /team/p/.snap/v1 ann dfs snapshot ./p; [[ $(known ann dfs) == "$(known $ADMIN)" ]]
+        refuses 'not empty' ann dfs rm ./p/.snap/v1
+        for line in 'mkdir ./new' 'quota ./p 1GiB' 'ls /'; do
+            refuses 'needs a key' ann dfs $line
+        done"#,
+    );
+}
