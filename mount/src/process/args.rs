@@ -14,7 +14,7 @@ use dfs_proto::types::{Address, Name};
 use dfs_runtime::internal::secret_for;
 use dfs_runtime::options::{
     LogFormat, Size, parse_addresses, parse_cache, parse_duration, parse_http_address,
-    parse_node_memory,
+    parse_node_memory, parse_size,
 };
 use dfs_runtime::secret::without_keys;
 
@@ -66,6 +66,10 @@ struct RawArgs {
     /// Size of the chunk cache
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = parse_cache)]
     cache: Size,
+    /// The kernel's read-ahead window, up to 32MiB. A smaller one suits random samples from mapped
+    /// files. Needs root [default: 256KiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_read_ahead)]
+    read_ahead: Option<u64>,
     /// Worker threads for hashing, encryption and copies [default: half of the available cores, at
     /// most 8, or 0 with fewer than four cores; environment: DFS_THREADS]
     #[arg(long, value_name = "N", value_parser = driver::parse_threads)]
@@ -186,7 +190,7 @@ const IGNORED_OPTIONS: [&str; 20] = [
 ];
 
 /// Long options that are also accepted in `-o` (spelled with `_` or `-`), for use in fstab.
-const LONG_OPTIONS: [&str; 12] = [
+const LONG_OPTIONS: [&str; 13] = [
     "break-locks-after",
     "cache",
     "http",
@@ -196,6 +200,7 @@ const LONG_OPTIONS: [&str; 12] = [
     "max-replicas",
     "op-timeout",
     "placement",
+    "read-ahead",
     "revoke-after",
     "threads",
     "wait",
@@ -370,6 +375,7 @@ pub(crate) struct ExtraArgs {
     pub compress: bool,
     pub nocache: bool,
     pub noacl: bool,
+    pub read_ahead: Option<u64>,
     pub threads: usize,
     /// Also set by `--supervised`.
     pub replace: bool,
@@ -395,6 +401,7 @@ pub(crate) fn parse_extra(
         compress: raw.compress,
         nocache: raw.nocache,
         noacl: raw.noacl,
+        read_ahead: raw.read_ahead,
         threads: raw.threads.map_or_else(default, Ok).or_else(usage_error)?,
         replace: raw.replace || raw.supervised.is_some(),
         supervised: raw.supervised,
@@ -432,6 +439,13 @@ fn subdirectory_hint(source: &str) -> Option<String> {
              example, and add a bind mount: mount --bind /mnt/dfs/{directory} MOUNTPOINT"
         )
     })
+}
+
+/// The kernel counts in pages. A smaller value usually means that the unit was forgotten.
+fn parse_read_ahead(text: &str) -> Result<u64, String> {
+    let bytes = parse_size(text)?;
+    let is_valid = bytes == 0 || (4 << 10..=32 << 20).contains(&bytes);
+    if is_valid { Ok(bytes) } else { Err("expected 0, or 4KiB to 32MiB".into()) }
 }
 
 fn parse_placement(text: &str) -> Result<Placement, String> {
@@ -585,6 +599,16 @@ mod tests {
         }
         for count in ["0", "9", "many"] {
             assert!(is_usage_error(&format!("dfs-mount -o max_replicas={count} /mnt")));
+        }
+    }
+
+    #[test]
+    fn read_ahead_is_zero_or_at_least_a_page() {
+        for size in ["0", "4KiB", "32MiB"] {
+            assert!(parsed(&format!("dfs-mount -o read_ahead={size} /mnt")).is_ok());
+        }
+        for size in ["64", "4095", "33MiB", "much"] {
+            assert!(is_usage_error(&format!("dfs-mount -o read_ahead={size} /mnt")));
         }
     }
 

@@ -77,7 +77,17 @@ impl Attachment<'_> {
     /// Mounts or takes over. [`ActiveMount::resume`] must follow.
     pub fn run(&self) -> Result<ActiveMount, String> {
         let adopted = if self.extra.replace { self.adopt()? } else { None };
-        adopted.map_or_else(|| self.mount(), Ok)
+        let active = adopted.map_or_else(|| self.mount(), Ok)?;
+
+        if let Some(bytes) = self.extra.read_ahead
+            && let Err(error) = active.mount.set_read_ahead_to(bytes)
+        {
+            print_notice(&format!(
+                "{}: read_ahead is ignored, because it needs root and a writable /sys: {error}",
+                self.args.point.display()
+            ));
+        }
+        Ok(active)
     }
 
     fn mount(&self) -> Result<ActiveMount, String> {

@@ -41,11 +41,11 @@ const ROOT_MODE_ATTEMPTS_MAX: usize = 100;
 const MODE_BITS: u32 = 0o7777;
 const DEVICE: &str = "/dev/fuse";
 const HELPER: &str = "fusermount3";
-/// The mount's read-ahead size. The kernel's default of 128 KiB results in small reads for mapped
+/// The default read-ahead size. The kernel's default of 128 KiB results in small reads for mapped
 /// files. A much larger value would slow down short reads: to read a file's first two pages, the
 /// kernel would request 80 KiB instead of 48 KiB. For a read of just over 1 MiB at a new offset,
 /// Linux 7.3 requests 3 MiB regardless, which `O_DIRECT` or `POSIX_FADV_RANDOM` avoids.
-const READ_AHEAD_KIB: u32 = 256;
+const READ_AHEAD_BYTES: u64 = 256 << 10;
 /// How long to wait for a concurrent mount at the same path, which normally takes milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY: Duration = Duration::from_millis(5);
@@ -369,10 +369,14 @@ impl Mount {
 
     /// Raises the read-ahead size. This is only an optimization, and requires root.
     pub fn set_read_ahead(&self) {
-        let path = format!("/sys/class/bdi/{}/read_ahead_kb", self.device);
-        if let Err(error) = fs::write(&path, READ_AHEAD_KIB.to_string()) {
-            tracing::debug!(%error, path, "could not raise the readahead");
+        if let Err(error) = self.set_read_ahead_to(READ_AHEAD_BYTES) {
+            tracing::debug!(%error, "could not raise the readahead");
         }
+    }
+
+    pub(super) fn set_read_ahead_to(&self, bytes: u64) -> io::Result<()> {
+        let path = format!("/sys/class/bdi/{}/read_ahead_kb", self.device);
+        fs::write(path, (bytes >> 10).to_string())
     }
 
     pub(super) fn set_dirty_limit(&self, bytes: u64) {

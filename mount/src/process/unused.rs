@@ -8,8 +8,16 @@ use super::args::MountOptions;
 /// Options that a guard uses too.
 const PROCESS: [&str; 4] = ["log", "log_file", "log_format", "op_timeout"];
 /// Options that only the process that serves the mount uses.
-const SERVING: [&str; 7] =
-    ["cache", "http", "keep_submounts", "noacl", "nocache", "revoke_after", "threads"];
+const SERVING: [&str; 8] = [
+    "cache",
+    "http",
+    "keep_submounts",
+    "noacl",
+    "nocache",
+    "read_ahead",
+    "revoke_after",
+    "threads",
+];
 const WRITING: [&str; 3] = ["compress", "max_replicas", "placement"];
 
 pub(super) fn warnings(matches: &ArgMatches, options: &MountOptions) -> Vec<String> {

@@ -54,6 +54,23 @@ fn generic_options_reach_kernel() {
 }
 
 #[test]
+fn read_ahead_option_sets_the_kernels_window() {
+    require!(Fuse, Root);
+    let cluster = Cluster::start(1);
+    let nodes = cluster.addresses();
+    let window = |mount: &Mount| {
+        let device = libc::minor(fs::metadata(mount.path()).unwrap().dev());
+        fs::read_to_string(format!("/sys/class/bdi/0:{device}/read_ahead_kb")).unwrap()
+    };
+
+    let mount = Mount::with(&["--nodes", &nodes, "-o", "read_ahead=64KiB"]);
+    assert_eq!(window(&mount), "64\n");
+
+    let successor = Mount::at(mount.path(), &["--nodes", &nodes, "-o", "replace,read_ahead=1MiB"]);
+    assert_eq!(window(&successor), "1024\n");
+}
+
+#[test]
 fn sync_mount_writes_survive_crash() {
     require!(Fuse);
     let cluster = Cluster::start(2);
