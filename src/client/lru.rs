@@ -112,6 +112,11 @@ impl<K: Ord + Copy + Hash, V, S: BuildHasher> Lru<K, V, S> {
         self.by_use.values().map(|key| (*key, &self.entries[key].value))
     }
 
+    /// All values, the most recently used first.
+    pub(crate) fn newest_first(&self) -> impl Iterator<Item = &V> {
+        self.by_use.values().rev().map(|key| &self.entries[key].value)
+    }
+
     /// All entries, sorted by key.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, &V)> {
         self.select(|_| true)

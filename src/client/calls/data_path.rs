@@ -15,6 +15,7 @@ use dfs_proto::wire::namespace::Op;
 
 use super::compaction::planner::CompactionPlanner;
 use super::range::RangeStep;
+use super::read::drop_behind::DropBehind;
 use super::read::machine::ReadStep;
 use super::read::read_ahead::ReadAhead;
 use super::rewrites::queue::Rewrites;
@@ -48,6 +49,7 @@ pub(crate) struct DataPath {
     pub(crate) locks: Locks,
     pub(crate) planner: CompactionPlanner,
     pub(super) read_ahead: ReadAhead,
+    pub(super) drop_behind: DropBehind,
     pub(super) table: CallTable,
     pub(super) held: HeldCommits,
     pub(super) streams: Streams,

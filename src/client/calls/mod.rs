@@ -85,6 +85,7 @@ impl Calls {
             planner: CompactionPlanner::default(),
             table: CallTable::default(),
             read_ahead: Default::default(),
+            drop_behind: Default::default(),
             held: Default::default(),
             streams: Default::default(),
             merges: Default::default(),

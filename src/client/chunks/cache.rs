@@ -1,29 +1,21 @@
 //! An LRU cache of verified chunks and parts of chunks. Chunks are content-addressed, so entries
 //! never become stale.
 
-use std::collections::BTreeMap;
 use std::hash::RandomState;
 
 use bytes::Bytes;
 use dfs_proto::types::{ByteRange, ChunkHash};
 
+use super::pieces::{Pieces, hull};
 use crate::lru::Lru;
 
 /// Memory overhead per cached range.
 const RANGE_OVERHEAD_BYTES: usize = 384;
 
-#[derive(Default)]
-struct Entry {
-    /// Cached ranges by offset in the chunk. A whole chunk is one range at 0.
-    ranges: BTreeMap<u64, Bytes>,
-    /// Memory used by the ranges.
-    bytes: usize,
-}
-
-/// Memory charged for a range. The overhead includes the chunk's table entry, because most chunks
-/// have only one range.
-fn cost(data: &Bytes) -> usize {
-    data.len() + RANGE_OVERHEAD_BYTES
+/// Memory charged for a chunk. The overhead includes its table entry, because most chunks have only
+/// one range.
+fn cost(pieces: &Pieces) -> usize {
+    pieces.ranges().map(|range| range.length as usize + RANGE_OVERHEAD_BYTES).sum()
 }
 
 /// The cache, bounded by memory use.
@@ -32,7 +24,7 @@ pub(crate) struct ChunkCache {
     /// Memory that another cache is using, and that `bytes_max` excludes.
     lent: usize,
     bytes: usize,
-    entries: Lru<ChunkHash, Entry, RandomState>,
+    entries: Lru<ChunkHash, Pieces, RandomState>,
 }
 
 impl ChunkCache {
@@ -46,34 +38,42 @@ impl ChunkCache {
 
     /// Returns the data if a single cached range contains all of it.
     pub(crate) fn find(&mut self, hash: &ChunkHash, range: ByteRange) -> Option<Bytes> {
-        self.entries.use_if(hash, |entry| {
-            let (&start, data) = entry.ranges.range(..=range.offset).next_back()?;
-            let from = (range.offset - start) as usize;
-            (start + data.len() as u64 >= range.end())
-                .then(|| data.slice(from..from + range.length as usize))
-        })
+        self.entries.use_if(hash, |pieces| pieces.find(range))
+    }
+
+    /// The cached pieces that overlap the range.
+    pub(crate) fn pieces(&mut self, hash: &ChunkHash, range: ByteRange) -> Pieces {
+        self.entries.use_mut(hash).map(|pieces| pieces.within(range)).unwrap_or_default()
+    }
+
+    /// Returns the data if several cached ranges contain it, and replaces them by one, so that the
+    /// next such read needs no copy. Declines if that would copy much more than the data.
+    pub(crate) fn merge(&mut self, hash: &ChunkHash, range: ByteRange) -> Option<Bytes> {
+        let pieces = self.pieces(hash, range);
+        let whole = pieces.ranges().fold(range, hull);
+        if whole.length > 2 * range.length {
+            return None;
+        }
+
+        self.insert(*hash, whole.offset, pieces.slices(whole)?.concat().into());
+        self.find(hash, range)
     }
 
     /// Adds verified data at `offset` in the chunk, replacing the ranges that it covers.
     pub(crate) fn insert(&mut self, hash: ChunkHash, offset: u64, bytes: Bytes) {
-        if bytes.is_empty() || cost(&bytes) > self.bytes_max {
+        if bytes.is_empty() || bytes.len() + RANGE_OVERHEAD_BYTES > self.bytes_max {
             return;
         }
-        let entry = self.entries.use_or_insert(hash, Entry::default);
-        let end = offset + bytes.len() as u64;
-        let before = entry.bytes;
-        let is_covered = |(start, data): &(&u64, &Bytes)| **start + data.len() as u64 <= end;
-        while let Some((&start, _)) = entry.ranges.range(offset..end).find(is_covered) {
-            entry.bytes -= entry.ranges.remove(&start).as_ref().map_or(0, cost);
-        }
-        entry.bytes += cost(&bytes);
-        entry.bytes -= entry.ranges.insert(offset, bytes).as_ref().map_or(0, cost);
-        self.bytes = self.bytes + entry.bytes - before;
+
+        let pieces = self.entries.use_or_insert(hash, Pieces::default);
+        self.bytes -= cost(pieces);
+        pieces.insert(offset, bytes);
+        self.bytes += cost(pieces);
         self.make_room(0);
     }
 
     pub(crate) fn remove(&mut self, hash: &ChunkHash) {
-        self.bytes -= self.entries.remove(hash).map_or(0, |entry| entry.bytes);
+        self.bytes -= self.entries.remove(hash).as_ref().map_or(0, cost);
     }
 
     /// Sets how much of this cache's memory another cache is using.
@@ -88,11 +88,11 @@ impl ChunkCache {
     pub(super) fn make_room(&mut self, bytes: usize) {
         while self.bytes + bytes > self.bytes_max {
             let Some((_, oldest)) = self.entries.pop_oldest() else { break };
-            self.bytes -= oldest.bytes;
+            self.bytes -= cost(&oldest);
         }
     }
 
-    pub(super) fn capacity(&self) -> u64 {
+    pub(crate) fn capacity(&self) -> u64 {
         self.bytes_max as u64
     }
 
@@ -104,7 +104,7 @@ impl ChunkCache {
 
     pub(crate) fn check_invariants(&self) {
         assert!(self.bytes <= self.bytes_max);
-        let costs = self.entries.values().flat_map(|entry| entry.ranges.values()).map(cost);
+        let costs = self.entries.values().map(cost);
         assert_eq!(self.bytes, costs.sum::<usize>());
         self.entries.check_invariants();
     }
@@ -137,6 +137,21 @@ mod tests {
         assert!(cache.find(&hash(2), range(0, 1)).is_none(), "the LRU chunk is evicted");
         assert!(cache.find(&hash(1), range(0, 1)).is_some());
         cache.insert(hash(4), 0, Bytes::from(vec![4; 101 + 2 * OVERHEAD]));
+        cache.check_invariants();
+    }
+
+    #[test]
+    fn ranges_are_merged_for_a_read_that_needs_most_of_them() {
+        let mut cache = ChunkCache::new(10 * OVERHEAD);
+        let (hash, bytes) = (ChunkHash([1; 32]), Bytes::from_iter(0..40));
+        for offset in [0, 10, 30] {
+            cache.insert(hash, offset as u64, bytes.slice(offset..offset + 10));
+        }
+
+        assert_eq!(cache.merge(&hash, range(0, 40)), None);
+        assert_eq!(cache.merge(&hash, range(9, 2)), None);
+        assert_eq!(cache.merge(&hash, range(2, 16)), Some(bytes.slice(2..18)));
+        assert_eq!(cache.bytes(), 30 + 2 * OVERHEAD);
         cache.check_invariants();
     }
 

@@ -21,6 +21,7 @@ use dfs_proto::wire::namespace::ChunkLocation;
 
 use super::cache::ChunkCache;
 use super::loads::{NodeLoads, Sent, TransferKind};
+use super::pieces::gaps;
 use crate::environment::Distance;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
@@ -35,6 +36,15 @@ pub(crate) struct Fetched {
     pub(crate) offset: u64,
     /// `UnknownChunk` if every holder has exited or replied that it lacks the data.
     pub(crate) result: Result<Bytes, Status>,
+}
+
+/// What it took to request some ranges of a chunk.
+#[derive(Debug, Default)]
+pub(crate) struct Started {
+    /// The number of new and shared fetches. The call gets one [`Fetched`] for each.
+    pub(crate) fetches: usize,
+    /// The size of the new ones.
+    pub(crate) bytes: u64,
 }
 
 /// A holder's reply to one request of a fetch.
@@ -72,9 +82,46 @@ pub(super) struct Fetches {
 }
 
 impl Fetches {
-    /// Fetches part of a chunk into the cache, rounded out to verifiable boundaries. The call, if
-    /// any, gets the result.
+    /// Fetches ranges of a chunk into the cache, rounded out to verifiable boundaries. What is on
+    /// its way is not requested again. The call, if any, gets the results.
     pub(super) fn begin(
+        &mut self,
+        io: &mut Io,
+        loads: &mut NodeLoads,
+        call: Option<CallId>,
+        location: &ChunkLocation,
+        ranges: &[ByteRange],
+    ) -> Started {
+        let total = location.length as u64;
+        let is_useful = |fetch: &Fetch| {
+            let overlaps = |range: &ByteRange| {
+                range.offset < fetch.range.end() && fetch.range.offset < range.end()
+            };
+            // Also compare holders: a fetch based on an older layout may know only nodes that have
+            // since deleted their replicas.
+            fetch.hash == location.hash
+                && fetch.total == total
+                && ranges.iter().any(overlaps)
+                && location.holders.iter().all(|holder| fetch.holders.contains(holder))
+        };
+        let mut shared = Vec::new();
+        for fetch in self.in_progress.values_mut().filter(|fetch| is_useful(fetch)) {
+            fetch.calls.extend(call);
+            shared.push(fetch.range);
+        }
+        shared.sort_by_key(|range| range.offset);
+
+        let mut started = Started { fetches: shared.len(), bytes: 0 };
+        for gap in ranges.iter().flat_map(|range| gaps(*range, shared.iter().copied())) {
+            let range = chunk_tree::widen(gap, total);
+            self.start(io, loads, call, location, range);
+            started.fetches += 1;
+            started.bytes += range.length;
+        }
+        started
+    }
+
+    fn start(
         &mut self,
         io: &mut Io,
         loads: &mut NodeLoads,
@@ -82,25 +129,10 @@ impl Fetches {
         location: &ChunkLocation,
         range: ByteRange,
     ) {
-        let total = location.length as u64;
-        let range = chunk_tree::widen(range, total);
-        // Also compare holders: a fetch based on an older layout may know only nodes that have
-        // since deleted their replicas.
-        let covers = |fetch: &Fetch| {
-            fetch.hash == location.hash
-                && fetch.range.offset <= range.offset
-                && fetch.range.end() >= range.end()
-                && fetch.total == total
-                && location.holders.iter().all(|holder| fetch.holders.contains(holder))
-        };
-        if let Some(fetch) = self.in_progress.values_mut().find(|fetch| covers(fetch)) {
-            fetch.calls.extend(call);
-            return;
-        }
         let id = io.next_id();
         let fetch = Fetch {
             hash: location.hash,
-            total,
+            total: location.length as u64,
             range,
             holders: location.holders.clone(),
             tried: BTreeSet::new(),

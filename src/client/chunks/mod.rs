@@ -10,6 +10,7 @@ mod fetch;
 mod loads;
 mod local_replicas;
 mod outliers;
+pub(crate) mod pieces;
 mod upload;
 
 use std::ops::RangeInclusive;
@@ -25,8 +26,8 @@ use dfs_proto::wire::message::{PROBES_SINCE, Request, Response};
 use dfs_proto::wire::namespace::ChunkLocation;
 
 use self::cache::ChunkCache;
-use self::fetch::Fetches;
 pub(crate) use self::fetch::{FetchReply, Fetched};
+use self::fetch::{Fetches, Started};
 use self::loads::NodeLoads;
 use self::local_replicas::LocalReplicas;
 use self::upload::Uploads;
@@ -65,19 +66,21 @@ impl Chunks {
         }
     }
 
-    /// Fetches part of a chunk into the cache. If there is a call, it gets the result.
+    /// Fetches parts of a chunk into the cache. If there is a call, it gets the results.
     pub(crate) fn fetch(
         &mut self,
         io: &mut Io,
         call: Option<CallId>,
         location: &ChunkLocation,
-        range: ByteRange,
-    ) {
-        self.fetches.begin(io, &mut self.loads, call, location, range);
+        ranges: &[ByteRange],
+    ) -> Started {
+        let started = self.fetches.begin(io, &mut self.loads, call, location, ranges);
+
         // Replies take memory before they are verified and cached, so evict for them now. Make room
         // for at most the prefetch budget, so that a burst of large reads cannot empty a small
         // cache.
         self.cache.make_room(self.fetching_bytes().min(self.prefetch_budget()) as usize);
+        started
     }
 
     /// Bytes that reads have requested from nodes and not verified yet.
@@ -466,7 +469,7 @@ mod tests {
             let hash = ChunkHash([1; 32]);
             let holders = vec![NodeId(holder)];
             let location = ChunkLocation { hash, length: 100, upload_id: UPLOAD, holders };
-            chunks.fetch(&mut io, Some(call), &location, ByteRange { offset: 0, length: 100 });
+            chunks.fetch(&mut io, Some(call), &location, &[ByteRange { offset: 0, length: 100 }]);
             contacted_nodes(&mut io)
         };
         assert_eq!(read(CALL, 1), [NodeId(1)]);
@@ -485,7 +488,12 @@ mod tests {
             let holders = vec![NodeId(1)];
             let location =
                 ChunkLocation { hash, length: LENGTH as u32, upload_id: UPLOAD, holders };
-            chunks.fetch(&mut io, None, &location, ByteRange { offset: 0, length: LENGTH as u64 });
+            chunks.fetch(
+                &mut io,
+                None,
+                &location,
+                &[ByteRange { offset: 0, length: LENGTH as u64 }],
+            );
             let total = chunks.cache.bytes() + chunks.fetching_bytes() as usize;
             assert!((29 * LENGTH..=30 * LENGTH).contains(&total), "{total} bytes");
         }
@@ -499,7 +507,7 @@ mod tests {
         let hash = ChunkHash([1; 32]);
         let location =
             ChunkLocation { hash, length: 100, upload_id: UPLOAD, holders: holders.clone() };
-        chunks.fetch(&mut io, Some(CALL), &location, ByteRange { offset: 0, length: 100 });
+        chunks.fetch(&mut io, Some(CALL), &location, &[ByteRange { offset: 0, length: 100 }]);
         let mut all = Vec::new();
         for _ in 0..2 {
             assert!(chunks.poll().is_none());

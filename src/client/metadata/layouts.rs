@@ -5,13 +5,12 @@
 //! Each reply describes one range with a limited number of extents. The cache keeps the latest
 //! reply for each file, plus earlier replies with many extents that it does not replace.
 //!
-//! Random reads should not need one request each, so every cache miss requests twice as long a
-//! range as the last (more for a sequential reader), while the file is unchanged. After about
-//! twenty requests the client knows the layout of 1 GiB, which is roughly what fits in one reply.
-//! The part that the read does not need is charged to the [allowance](super::allowance).
+//! Seeks should not need one request each, so a cache miss requests the 256 MiB around the read,
+//! and each further miss twice as much. One reply holds the layout of roughly 1 GiB. The part that
+//! the read does not need is charged to the [allowance](super::allowance).
 //!
-//! The doubling restarts when the file changes. It also restarts when a fetch fails because chunks
-//! have moved to other nodes.
+//! Once a file has changed, or its chunks have moved to other nodes, the doubling starts from the
+//! size of the read instead. Long replies, which include inline data, would soon be obsolete.
 
 use std::sync::Arc;
 
@@ -33,6 +32,8 @@ const FILES_MAX: usize = limits::CLIENT_DELEGATIONS_MAX;
 const OVERHEAD_BYTES: usize = 320;
 /// A layout with fewer extents is cheap to fetch again, and is dropped when the next one arrives.
 const KEPT_EXTENTS_MIN: usize = 8;
+/// The length of the first query for an unchanged file. The reply has about 40 KiB.
+const FIRST_QUERY_BYTES: u64 = 256 << 20;
 
 /// The extents and chunk locations for a range of one file.
 #[derive(Clone, Debug)]
@@ -94,6 +95,8 @@ struct CachedFile {
     is_compactable: bool,
     /// How many more reads count as hits on prefetched extents.
     prefetched: usize,
+    /// Whether layouts of the file have become obsolete.
+    has_changed: bool,
 }
 
 impl CachedFile {
@@ -121,6 +124,7 @@ impl CachedFile {
         self.layouts.clear();
         self.bytes = 0;
         self.prefetched = 0;
+        self.has_changed = true;
     }
 }
 
@@ -147,9 +151,7 @@ impl Layouts {
     }
 
     /// The length of the file's longest layout, from which the next query's length is computed.
-    ///
-    /// Returns 0 if `data_version` shows that the file has changed. Queries for such a file stay
-    /// short, because long replies, which include inline data, would soon be obsolete.
+    /// Returns 0 if `data_version` shows that the file has changed.
     pub(crate) fn longest(&self, ino: InodeId, data_version: Option<u64>) -> u64 {
         let layouts = self.files.get(&ino).into_iter().flat_map(|cached| &cached.layouts);
         layouts
@@ -157,6 +159,22 @@ impl Layouts {
             .map(|layout| layout.covered.length)
             .max()
             .unwrap_or(0)
+    }
+
+    /// The range whose layout should be requested after a seek to `offset`.
+    pub(crate) fn region(&self, ino: InodeId, data_version: u64, offset: u64) -> ByteRange {
+        let file = self.files.get(&ino);
+        let layouts = file.map_or(&[][..], |file| &file.layouts);
+        let has_changed = file.is_some_and(|file| file.has_changed)
+            || layouts.iter().any(|layout| layout.version.data != data_version);
+        let length_min = if has_changed { 1 } else { FIRST_QUERY_BYTES };
+        let length = self.longest(ino, Some(data_version)).saturating_mul(2).max(length_min);
+
+        // The reply has to reach `offset` even if the file is fragmented.
+        let truncated = layouts.iter().filter(|layout| layout.truncated);
+        let reach = truncated.map(|layout| layout.covered.length).fold(length, u64::min);
+        let alignment = 1 << reach.max(1).ilog2();
+        ByteRange { offset: offset / alignment * alignment, length }
     }
 
     pub(crate) fn insert(&mut self, ino: InodeId, layout: Arc<Layout>) {

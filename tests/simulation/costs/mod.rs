@@ -25,6 +25,7 @@ mod rewrites;
 mod round_trips;
 mod scale;
 mod scattered_changes;
+mod seeks;
 mod shared_files;
 mod shared_reads;
 mod short_lived;

@@ -34,9 +34,8 @@ fn two_adjacent_reads_fetch_little_more_than_their_size() {
 fn sequential_reads_take_few_round_trips() {
     const ROUND_TRIP: u64 = 40 * MILLISECOND;
     // With several interleaved readers, each read-ahead window ramps up separately, which adds
-    // round trips. Each reader also prefetches past the end of its section, which fetches the first
-    // chunks of the next section again.
-    for (readers, round_trips_max, fetches_max) in [(1, 16, 256), (8, 32, 304)] {
+    // round trips.
+    for (readers, round_trips_max) in [(1, 16), (8, 32)] {
         let (mut cluster, reader, ino) = cold_file(256);
         cluster.run.world.network.speed.latency_ns = ROUND_TRIP / 2;
         let began = cluster.run.world.now;
@@ -48,7 +47,7 @@ fn sequential_reads_take_few_round_trips() {
         let round_trips = (cluster.run.world.now - began) / ROUND_TRIP;
         let fetches = cluster.sent(reader, "Get").frames;
         assert!(round_trips <= round_trips_max, "{readers} readers: {round_trips} round trips");
-        assert!(fetches <= fetches_max, "{readers} readers: {fetches} fetches");
+        assert!(fetches <= 256, "{readers} readers: {fetches} fetches");
     }
 }
 

@@ -55,6 +55,15 @@ impl ExtentMap {
         *self = ExtentMap::new(self.ino, self.range);
     }
 
+    /// Makes the first query start at `offset`, before the range, for the benefit of later reads.
+    /// Returns where the next query starts.
+    pub(crate) fn look_behind(&mut self, offset: u64) -> u64 {
+        if self.attributes.is_none() {
+            self.known_until = offset.min(self.range.offset);
+        }
+        self.known_until
+    }
+
     /// Builds the query for the rest of the range. If `cached_layout` is still current, the leader
     /// confirms it instead of sending extents. Without a cached layout, the query covers at least
     /// `length_min` bytes, so that later reads can use the reply too.
@@ -106,31 +115,37 @@ impl ExtentMap {
                 chunks.sort_by_key(|location| location.hash);
                 self.attributes = Some(attributes);
                 self.version = version;
-                if start == self.range.offset {
+                if start <= self.range.offset {
                     self.first_layout = version.layout;
                 }
-                self.known_until = covered_end;
                 // A slot's version must not be newer than the first reply with its extents, or a
                 // compaction could undo a write that came between two replies.
                 let is_new = |(slot, _): &&(u64, u64)| {
-                    start == self.range.offset || *slot >= start.div_ceil(limits::SLOT_BYTES)
+                    start <= self.range.offset || *slot >= start.div_ceil(limits::SLOT_BYTES)
                 };
                 self.compactable.extend(compactable.iter().filter(is_new));
                 self.has_fresh_locations = true;
-                self.locations
-                    .extend(chunks.iter().map(|location| (location.hash, location.clone())));
-                self.extents
-                    .extend(extents.iter().filter(|extent| extent.offset < requested_end).cloned());
+
+                let covered = ByteRange { offset: start, length: covered_end - start };
+                let layout = Layout { version, covered, truncated, extents, chunks };
+                let is_complete = covered_end >= requested_end.min(attributes.size);
+                if start < self.range.offset && !is_complete {
+                    // Looking behind must not split the range over two replies, between which the
+                    // file could change.
+                    self.known_until = self.range.offset;
+                } else {
+                    self.known_until = covered_end;
+                    self.add_extents(&layout);
+                }
                 if self.extents.len() > EXTENTS_MAX {
                     return Err(Status::Range);
                 }
+
                 let new_layout = should_cache.then(|| {
-                    let covered = ByteRange { offset: start, length: covered_end - start };
-                    let layout = Arc::new(Layout { version, covered, truncated, extents, chunks });
                     let compactable = compactable.iter().map(|(slot, _)| *slot).collect();
-                    NewLayout { layout, compactable }
+                    NewLayout { layout: Arc::new(layout), compactable }
                 });
-                Ok((covered_end >= requested_end.min(attributes.size), new_layout))
+                Ok((is_complete, new_layout))
             }
             _ => Err(Status::Malformed),
         }
@@ -143,8 +158,14 @@ impl ExtentMap {
         self.known_until = self.range.end();
         let Some(layout) = layout else { return };
         self.version = layout.version;
-        self.extents = layout.within(self.range).cloned().collect();
-        for extent in &self.extents {
+        self.extents.clear();
+        self.add_extents(layout);
+    }
+
+    /// Takes the extents that overlap the range, and the locations of their chunks.
+    fn add_extents(&mut self, layout: &Layout) {
+        for extent in layout.within(self.range) {
+            self.extents.push(extent.clone());
             if let Source::Chunk { hash, .. } = &extent.source {
                 self.locations
                     .extend(layout.location(hash).map(|location| (*hash, location.clone())));
@@ -186,5 +207,26 @@ mod tests {
         assert!(!map.on_reply(reply(0, Vec::new()), false).unwrap().0);
         assert!(map.on_reply(reply(half, vec![(0, 7)]), false).unwrap().0);
         assert_eq!(map.compactable_version(0), None);
+    }
+
+    #[test]
+    fn range_is_queried_again_if_looking_behind_fills_the_reply() {
+        let (ino, range) = (InodeId(1), ByteRange { offset: 100, length: 10 });
+        for length in [50, 100, 105] {
+            let mut map = ExtentMap::new(ino, range);
+            assert_eq!(map.look_behind(0), 0);
+            let reply = QueryReply::Extents {
+                attributes: Attributes { size: 200, ..blank_for_test(ino) },
+                version: LayoutVersion::default(),
+                extents: vec![Extent { offset: 0, length, source: Source::Hole }],
+                chunks: Vec::new(),
+                truncated: true,
+                compactable: Vec::new(),
+            };
+
+            assert!(!map.on_reply(reply, false).unwrap().0);
+            assert!(map.extents.is_empty());
+            assert_eq!(map.look_behind(0), range.offset);
+        }
     }
 }

@@ -13,10 +13,13 @@ use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{ChunkLocation, Extent, LayoutVersion, QueryReply, Source};
 
+use super::chunk_prefetch::{prefetch_range, round_up_small};
 use super::extents::{ExtentMap, NewLayout};
-use super::read_ahead::{ReadAhead, STREAMING_BYTES_MIN, choose_range};
+use super::read_ahead::{ReadAhead, Room};
+use super::runs::{GROUP_BYTES, STREAM_BYTES_MIN};
 use crate::calls::compaction::planner::CompactionPlanner;
 use crate::chunks::cache::ChunkCache;
+use crate::chunks::pieces::{Pieces, hull};
 use crate::chunks::{Chunks, Fetched};
 use crate::cluster::Cluster;
 use crate::ids::CallId;
@@ -35,9 +38,8 @@ const RESTARTS_MAX: u32 = 4;
 const LARGE_BYTES_MIN: u64 = 128 << 10;
 /// Number of slots (1 MiB sections of the file) whose layout is requested for a sequential reader.
 const LAYOUT_PREFETCH_SLOTS: u64 = 16;
-/// Each layout query covers this many times the range of the previous one. Read-ahead stalls at the
-/// end of the cached layout, so the range grows faster for a streaming reader.
-const LAYOUT_GROWTH: u64 = 2;
+/// Read-ahead stalls at the end of the cached layout, so each query of a streaming reader covers
+/// this many times the range of the previous one.
 const LAYOUT_GROWTH_STREAMING: u64 = 64;
 
 /// The next step of a read.
@@ -46,7 +48,7 @@ pub(crate) enum ReadStep {
     /// Wait for the fetches in progress.
     Wait,
     /// Fetch these ranges of chunks. [`Read::fetch`] does this itself, and returns `Wait` instead.
-    Fetch(Vec<(ChunkLocation, ByteRange)>),
+    Fetch(Vec<(ChunkLocation, Vec<ByteRange>)>),
     /// Reload the layout and start another round. The number of failed rounds sets the backoff; 0
     /// means no delay.
     Retry(u32),
@@ -67,12 +69,14 @@ pub(crate) struct Read {
     /// Whether the read fails if the file is unlinked.
     pub(crate) requires_link: bool,
     /// How many bytes were read sequentially before this read.
-    stream_bytes: u64,
-    /// See [`ReadAhead::ahead_max`].
-    ahead_max: Option<u64>,
+    pub(crate) run_bytes: u64,
+    /// Whether read-ahead knows of this read.
+    is_recorded: bool,
     dirty: DirtySnapshot,
     restarts: u32,
     parts: Vec<Part>,
+    /// What has been collected for the missing parts. The cache may evict it meanwhile.
+    pieces: BTreeMap<ChunkHash, Pieces>,
     /// Number of fetches in progress.
     waiting: usize,
     failed: Option<Status>,
@@ -84,32 +88,27 @@ pub(crate) struct Read {
     failed_locations: Option<(LayoutVersion, Vec<ChunkLocation>)>,
 }
 
-/// The part of the result that comes from one extent.
+/// A part of the result that comes from one extent.
 #[derive(Clone, Debug)]
 struct Part {
     length: u64,
     bytes: Option<Bytes>,
-    /// The chunk and the range in it that contain the bytes. `None` for holes and inline bytes.
+    /// The chunk and the range in it that contain the bytes, if those may have to be fetched.
     chunk: Option<(ChunkHash, ByteRange)>,
 }
 
 impl Read {
     /// Creates an application's read.
-    pub(crate) fn new(
-        ino: InodeId,
-        range: ByteRange,
-        dirty: DirtySnapshot,
-        stream_bytes: u64,
-    ) -> Self {
+    pub(crate) fn new(ino: InodeId, range: ByteRange, dirty: DirtySnapshot) -> Self {
         let map = ExtentMap::new(ino, range);
-        Read { map, for_application: true, stream_bytes, dirty, ..Read::default() }
+        Read { map, for_application: true, dirty, ..Read::default() }
     }
 
     /// Creates an internal read of a whole slot.
     pub(crate) fn whole_slot(ino: InodeId, slot: u64) -> Self {
         let offset = slot.saturating_mul(limits::SLOT_BYTES);
         let range = ByteRange { offset, length: limits::SLOT_BYTES };
-        let read = Read::new(ino, range, DirtySnapshot::default(), STREAMING_BYTES_MIN);
+        let read = Read::new(ino, range, DirtySnapshot::default());
         Read { for_application: false, ..read }
     }
 
@@ -127,7 +126,12 @@ impl Read {
         id: CallId,
         cached_layout: Option<Arc<Layout>>,
     ) {
-        let length_min = if self.for_application { self.query_length(cluster) } else { 0 };
+        let mut length_min = 0;
+        if self.for_application && cached_layout.is_none() {
+            let wanted = self.wanted_layout(cluster);
+            length_min = wanted.end().saturating_sub(self.map.look_behind(wanted.offset));
+        }
+
         let query = self.map.next_query(cached_layout, length_min);
         if self.for_application || self.is_whole_chunk {
             cluster.query(query, RequestPurpose::Call(id));
@@ -137,28 +141,27 @@ impl Read {
         }
     }
 
-    /// Whether the application will probably read the following bytes too.
-    fn is_sequential(&self) -> bool {
-        self.stream_bytes > 0 || self.map.range.length >= LARGE_BYTES_MIN
-    }
+    /// The range whose layout to request, for the benefit of later reads.
+    fn wanted_layout(&self, cluster: &mut Cluster) -> ByteRange {
+        let ExtentMap { ino, range, .. } = self.map;
+        let is_sequential = self.run_bytes > 0 || range.length >= LARGE_BYTES_MIN;
+        let ahead = if is_sequential { LAYOUT_PREFETCH_SLOTS * limits::SLOT_BYTES } else { 0 };
+        let mut wanted = ByteRange { length: ahead, ..range };
 
-    /// Minimum length of the layout to request, for the benefit of later reads.
-    fn query_length(&self, cluster: &mut Cluster) -> u64 {
-        let ino = self.map.ino;
-        let ahead =
-            if self.is_sequential() { LAYOUT_PREFETCH_SLOTS * limits::SLOT_BYTES } else { 0 };
-        // For random reads, the range grows only if cached attributes show an unchanged file.
         let data_version = cluster.attributes(ino).map(|attributes| attributes.data_version);
-        let growth = match data_version {
-            _ if !cluster.cache.allowance.is_available() => 0,
-            _ if self.stream_bytes >= STREAMING_BYTES_MIN => LAYOUT_GROWTH_STREAMING,
-            Some(_) => LAYOUT_GROWTH,
-            None => 0,
-        };
-        let length = ahead.max(cluster.layouts.longest(ino, data_version).saturating_mul(growth));
+        if self.run_bytes >= STREAM_BYTES_MIN && cluster.cache.allowance.is_available() {
+            let longest = cluster.layouts.longest(ino, data_version);
+            wanted.length = ahead.max(longest.saturating_mul(LAYOUT_GROWTH_STREAMING));
+        } else if let Some(version) = data_version
+            && cluster.may_prefetch_layouts()
+        {
+            // Without cached attributes, later reads would have to ask the leader anyway.
+            wanted = hull(wanted, cluster.layouts.region(ino, version, range.offset));
+        }
+
         // Concurrent reads would each fetch the same layout, with up to a megabyte of inline data.
-        let is_on_its_way = length > 0 && cluster.requests.is_locating(ino, self.map.range.end());
-        if is_on_its_way { 0 } else { length }
+        let is_on_its_way = wanted.length > 0 && cluster.requests.is_locating(ino, range.end());
+        if is_on_its_way { range } else { wanted }
     }
 
     /// Discards the known extents and queries the whole range again, because the data may have
@@ -182,8 +185,13 @@ impl Read {
         if let Some(NewLayout { layout, compactable }) = new_layout {
             planner.on_hint(&mut cluster.io, self.map.ino, &compactable);
             cluster.layouts.insert(self.map.ino, layout.clone());
-            let needed = layout.within(self.map.range).count();
-            cluster.charge_extents(self.map.ino, &layout.extents[needed..]);
+
+            let ExtentMap { ino, range, .. } = self.map;
+            let is_behind =
+                |extent: &Extent| extent.offset.saturating_add(extent.length) <= range.offset;
+            let (behind, rest) = layout.extents.split_at(layout.extents.partition_point(is_behind));
+            cluster.charge_extents(ino, behind);
+            cluster.charge_extents(ino, &rest[layout.within(range).count()..]);
         }
         if !located {
             self.query_extents(cluster, id, None);
@@ -191,8 +199,7 @@ impl Read {
         Ok(located)
     }
 
-    /// Fetches the uncached parts of the located range, and starts read-ahead for a sequential
-    /// reader.
+    /// Fetches the uncached parts of the located range, and starts read-ahead.
     pub(crate) fn fetch(
         &mut self,
         cluster: &mut Cluster,
@@ -200,50 +207,77 @@ impl Read {
         read_ahead: &mut ReadAhead,
         id: CallId,
     ) -> ReadStep {
-        if self.for_application {
-            let size = self.map.attributes.map_or(0, |attributes| attributes.size);
-            let length = self.map.range.end().min(size).saturating_sub(self.map.range.offset);
-            // Every read earns like a hit, and a miss then pays for what it fetches.
-            cluster.data_allowance.on_hit(length);
-            self.ahead_max = read_ahead.ahead_max(self.map.ino, self.map.range);
-            if !cluster.data_allowance.is_available() {
-                self.stream_bytes = 0;
+        let step = self.begin_round(&mut chunks.cache);
+        if !self.for_application || self.is_recorded {
+            return self.start_fetches(cluster, chunks, id, step, 0);
+        }
+
+        let is_miss = matches!(step, ReadStep::Fetch(_));
+        cluster.io.counters.content_misses += u64::from(is_miss);
+        cluster.io.counters.content_hits += u64::from(!is_miss);
+
+        let (now, ino) = (cluster.now(), self.map.ino);
+        let size = self.map.attributes.map_or(0, |attributes| attributes.size);
+        let range = self.range_within(size);
+        let progress = read_ahead.on_read(now, ino, range, size);
+        self.is_recorded = true;
+
+        // Every read earns like a hit. A miss then pays for what it fetches, but no more than it
+        // has earned: a small read needs the rest to verify its data.
+        let demand = progress.map_or(range.length, |progress| progress.demand);
+        cluster.data_allowance.on_hit(demand);
+        let charge_max = 2 * demand;
+
+        // The window advances by whole slots, so most hits need no plan.
+        let room = Room { cache_bytes: chunks.cache.capacity(), budget: chunks.prefetch_budget() };
+        let needs_plan = progress.is_some_and(|progress| is_miss || progress.ends_slot);
+        if !needs_plan || room.budget == 0 {
+            return self.start_fetches(cluster, chunks, id, step, charge_max);
+        }
+
+        let mut plan = read_ahead.plan(now, ino, range, room);
+        if is_miss {
+            read_ahead.set_waiting(ino, range, true);
+            // The rest of the chunk shares the read's request, however much else is in flight.
+            let end = plan.until.min(range.end().next_multiple_of(limits::SLOT_BYTES));
+            if end > range.end().next_multiple_of(GROUP_BYTES) {
+                prefetch_range(cluster, chunks, ino, range.offset..end, u64::MAX);
             }
         }
-        let step = match self.begin_round(&mut chunks.cache) {
-            ReadStep::Fetch(fetches) => {
-                cluster.io.counters.content_misses += u64::from(self.for_application);
-                let before = chunks.fetching_bytes();
-                for (location, range) in fetches {
-                    chunks.fetch(&mut cluster.io, Some(id), &location, range);
-                }
-                if self.for_application {
-                    let mut bytes = chunks.fetching_bytes().saturating_sub(before);
-                    // Without read-ahead, a read pays no more than it has earned. A small one needs
-                    // the rest to verify its data.
-                    if self.stream_bytes == 0 {
-                        bytes = bytes.min(2 * self.map.range.length);
-                    }
-                    cluster.data_allowance.spend(bytes);
-                }
-                ReadStep::Wait
-            }
-            step => {
-                cluster.io.counters.content_hits += u64::from(self.for_application);
-                step
-            }
-        };
-        // The read-ahead window advances by whole slots, so update it only when a read reaches a
-        // slot boundary or misses the cache.
-        let range = self.map.range;
-        let ends_slot = range.offset / limits::SLOT_BYTES < range.end() / limits::SLOT_BYTES;
-        if self.for_application
-            && self.stream_bytes >= STREAMING_BYTES_MIN
-            && (ends_slot || step == ReadStep::Wait)
-        {
-            read_ahead.prefetch(cluster, chunks, self.map.ino, range);
+        let step = self.start_fetches(cluster, chunks, id, step, charge_max);
+
+        for ahead in [&mut plan.beyond_run, &mut plan.beyond_sweep] {
+            ahead.end = prefetch_range(cluster, chunks, ino, ahead.clone(), room.budget);
         }
+        read_ahead.on_prefetched(ino, plan);
         step
+    }
+
+    /// Carries out a [`ReadStep::Fetch`], and charges up to `charge_max` bytes to the allowance.
+    fn start_fetches(
+        &mut self,
+        cluster: &mut Cluster,
+        chunks: &mut Chunks,
+        id: CallId,
+        step: ReadStep,
+        charge_max: u64,
+    ) -> ReadStep {
+        let ReadStep::Fetch(missing) = step else { return step };
+
+        let mut bytes = 0;
+        for (location, ranges) in missing {
+            let started = chunks.fetch(&mut cluster.io, Some(id), &location, &ranges);
+            self.waiting += started.fetches;
+            bytes += started.bytes;
+        }
+        cluster.data_allowance.spend(bytes.min(charge_max));
+        ReadStep::Wait
+    }
+
+    /// The part of the read that lies within a file of this size.
+    fn range_within(&self, size: u64) -> ByteRange {
+        let range = self.map.range;
+        ByteRange { length: range.end().min(size).saturating_sub(range.offset), ..range }
     }
 
     /// Takes the bytes from the cache where possible, and returns which other parts must be
@@ -255,39 +289,45 @@ impl Read {
         if self.requires_link && attributes.links == 0 {
             return ReadStep::Done(Err(Status::Stale));
         }
-        let range = self.map.range;
-        let length = range.end().min(attributes.size).saturating_sub(range.offset);
-        let wanted = ByteRange { offset: range.offset, length };
+
+        let wanted = self.range_within(attributes.size);
         self.parts = match plan_parts(&self.map.extents, &self.map.locations, wanted) {
             Ok(parts) => parts,
             Err(status) => return ReadStep::Done(Err(status)),
         };
         self.failed = None;
-        let mut fetches: BTreeMap<ChunkHash, ByteRange> = BTreeMap::new();
+        self.waiting = 0;
+
+        let mut uncached: BTreeMap<ChunkHash, ByteRange> = BTreeMap::new();
         for part in self.parts.iter_mut().filter(|part| part.bytes.is_none()) {
             let Some((hash, mut range)) = part.chunk else { continue };
             if self.is_whole_chunk {
                 range = ByteRange { offset: 0, length: self.map.locations[&hash].length.into() };
                 (part.length, part.chunk) = (range.length, Some((hash, range)));
             }
-            part.bytes = cache.find(&hash, range);
+            part.bytes = cache.find(&hash, range).or_else(|| cache.merge(&hash, range));
             if part.bytes.is_none() {
-                let location = &self.map.locations[&hash];
-                let total = location.length as u64;
-                let range = choose_range(range, total, self.stream_bytes, self.ahead_max);
-                let union = fetches.entry(hash).or_insert(range);
-                let end = union.end().max(range.end());
-                union.offset = union.offset.min(range.offset);
-                union.length = end - union.offset;
+                uncached.entry(hash).and_modify(|all| *all = hull(*all, range)).or_insert(range);
             }
         }
-        self.waiting = fetches.len();
-        if fetches.is_empty() {
-            return self.complete();
+
+        let mut fetches = Vec::new();
+        for (hash, range) in uncached {
+            let location = &self.map.locations[&hash];
+            let range = round_up_small(range, location);
+            let pieces = cache.pieces(&hash, range);
+            let gaps = pieces.gaps(range);
+            if !gaps.is_empty() {
+                fetches.push((location.clone(), gaps));
+            }
+            self.pieces.insert(hash, pieces);
         }
-        let locations = &self.map.locations;
-        let fetches = fetches.into_iter().map(|(hash, range)| (locations[&hash].clone(), range));
-        ReadStep::Fetch(fetches.collect())
+        if !fetches.is_empty() {
+            return ReadStep::Fetch(fetches);
+        }
+
+        self.fill_parts();
+        self.complete()
     }
 
     /// Whether receiving this chunk counts as progress. In the first round of fetches, every chunk
@@ -305,7 +345,7 @@ impl Read {
         }
         self.waiting -= 1;
         match fetched.result {
-            Ok(bytes) => self.fill(fetched.hash, fetched.offset, &bytes),
+            Ok(bytes) => self.pieces.entry(fetched.hash).or_default().insert(fetched.offset, bytes),
             // Do not overwrite another error with `UnknownChunk`. The other error may be temporary,
             // so the round must not count as definitive.
             Err(Status::UnknownChunk) => {
@@ -316,12 +356,15 @@ impl Read {
         if self.waiting > 0 {
             return ReadStep::Wait;
         }
+
+        self.fill_parts();
         if self.parts.iter().all(|part| part.bytes.is_some()) {
             return self.complete();
         }
         if !self.map.has_fresh_locations && !late {
             return ReadStep::Retry(0);
         }
+
         self.failed_rounds += 1;
         let missing = self.parts.iter().filter(|part| part.bytes.is_none());
         let locations = missing
@@ -353,15 +396,20 @@ impl Read {
         }
     }
 
-    fn fill(&mut self, hash: ChunkHash, offset: u64, bytes: &Bytes) {
-        let end = offset + bytes.len() as u64;
-        for part in self.parts.iter_mut().filter(|part| part.bytes.is_none()) {
-            if let Some((_, range)) = part
-                .chunk
-                .filter(|(at, range)| *at == hash && range.offset >= offset && range.end() <= end)
-            {
-                let from = (range.offset - offset) as usize;
-                part.bytes = Some(bytes.slice(from..from + range.length as usize));
+    /// Replaces each missing part by the collected pieces, if they cover all of it.
+    fn fill_parts(&mut self) {
+        if self.pieces.is_empty() {
+            return;
+        }
+
+        let pieces = std::mem::take(&mut self.pieces);
+        let filled =
+            |bytes: Bytes| Part { length: bytes.len() as u64, bytes: Some(bytes), chunk: None };
+        for part in std::mem::take(&mut self.parts) {
+            let missing = part.chunk.filter(|_| part.bytes.is_none());
+            match missing.and_then(|(hash, range)| pieces.get(&hash)?.slices(range)) {
+                Some(slices) => self.parts.extend(slices.into_iter().map(filled)),
+                None => self.parts.push(part),
             }
         }
     }
@@ -523,23 +571,6 @@ mod tests {
     }
 
     #[test]
-    fn small_read_fetches_only_its_hash_group() {
-        let range = ByteRange { offset: 5000, length: 4096 };
-        assert_eq!(
-            choose_range(range, 1 << 20, 0, None),
-            ByteRange { offset: 0, length: 16 << 10 }
-        );
-        assert_eq!(
-            choose_range(range, 1 << 20, STREAMING_BYTES_MIN, None),
-            ByteRange { offset: 0, length: 1 << 20 }
-        );
-        assert_eq!(
-            choose_range(ByteRange { offset: 0, length: 600 << 10 }, 1 << 20, 0, None).length,
-            1 << 20
-        );
-    }
-
-    #[test]
     fn read_retries_once_if_no_holder_has_chunk() {
         let range = ByteRange { offset: 10, length: 200 };
         let attributes = Attributes { size: 120, ..blank_for_test(InodeId(1)) };
@@ -553,15 +584,17 @@ mod tests {
             compactable: Vec::new(),
         };
         let mut cache = ChunkCache::new(1 << 20);
-        let mut read = Read::new(InodeId(1), range, DirtySnapshot::default(), 0);
-        let fetch =
-            || ReadStep::Fetch(vec![(location(1, 110), ByteRange { offset: 0, length: 110 })]);
+        let mut read = Read::new(InodeId(1), range, DirtySnapshot::default());
+        let fetch = || {
+            ReadStep::Fetch(vec![(location(1, 110), vec![ByteRange { offset: 0, length: 110 }])])
+        };
         let fetched = |result| Fetched { call: CallId(1), hash, offset: 0, result };
         for rounds in 1..=2 {
             let query = read.map.next_query(None, 0);
             assert!(matches!(query, Query::Extents { range: asked, .. } if asked == range));
             assert!(read.map.on_reply(reply(), false).unwrap().0);
             assert_eq!(read.begin_round(&mut cache), fetch());
+            read.waiting = 1;
             let step = read.on_fetched(fetched(Err(Status::UnknownChunk)), false);
             let lost = ReadStep::Done(Err(Status::Unavailable));
             assert_eq!(step, if rounds == 1 { ReadStep::Retry(1) } else { lost });
@@ -569,6 +602,7 @@ mod tests {
         }
         read.map.on_reply(reply(), false).unwrap();
         assert_eq!(read.begin_round(&mut cache), fetch());
+        read.waiting = 1;
         let bytes = Bytes::from(vec![7; 110]);
         let step = read.on_fetched(fetched(Ok(bytes.clone())), false);
         assert_eq!(step, ReadStep::Done(Ok(bytes.clone())));
@@ -584,7 +618,7 @@ mod tests {
     fn read_of_two_lost_chunks_fails_after_two_rounds() {
         let range = ByteRange { offset: 0, length: 20 };
         let lost = |n: u8| extent(10 * n as u64, 10, Source::Chunk { hash: hash(n), offset: 0 });
-        let mut read = Read::new(InodeId(1), range, DirtySnapshot::default(), 0);
+        let mut read = Read::new(InodeId(1), range, DirtySnapshot::default());
         for rounds in 1..=2 {
             let reply = QueryReply::Extents {
                 attributes: Attributes { size: 20, ..blank_for_test(InodeId(1)) },
@@ -597,6 +631,7 @@ mod tests {
             assert!(read.map.on_reply(reply, false).unwrap().0);
             let step = read.begin_round(&mut ChunkCache::new(1 << 20));
             assert!(matches!(step, ReadStep::Fetch(fetches) if fetches.len() == 2));
+            read.waiting = 2;
             let result = |n| Fetched {
                 call: CallId(1),
                 hash: hash(n),

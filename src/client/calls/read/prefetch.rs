@@ -21,7 +21,7 @@ use dfs_proto::wire::internal::XATTR_SETS_SINCE;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
-use super::read_ahead::prefetch_chunks;
+use super::chunk_prefetch::prefetch_chunks;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::metadata::allowance::QUERY_BYTES;
@@ -230,7 +230,7 @@ fn store_layouts(
         let Some(layout) = cluster.layouts.store_file(file) else { continue };
         cluster.layouts.note_prefetched(ino, 1);
         if layout.covered.length <= size_max {
-            prefetch_chunks(cluster, chunks, &layout, layout.covered, 0, None);
+            prefetch_chunks(cluster, chunks, &layout, layout.covered, chunks.prefetch_budget());
         }
     }
 }

@@ -1,438 +1,300 @@
-//! Adaptive read-ahead. A reader never gets more read-ahead than it has read sequentially so far,
-//! so formats that read a few adjacent pages and then seek (Parquet, zip, SQLite) waste little.
+//! The read-ahead policy. It predicts from recent [runs](super::runs) of adjacent reads, and only
+//! names ranges of files; [`super::chunk_prefetch`] fetches them.
 //!
-//! A file can have several sequential *streams*, because data loaders read it from many threads.
-//! A short stream only enlarges the fetches for its own cache misses. After
-//! [`STREAMING_BYTES_MIN`], whole chunks are prefetched in the background.
-//!
-//! A stream that begins inside a large file is probably one reader's *share* of it, such as a block
-//! of an MPI rank or a column of a table. What surrounds it belongs to others, so its fetches are
-//! not rounded to whole chunks. It is also expected to be as long as the previous share: read-ahead
-//! stops there, and grows again only with what is read beyond that point.
-//!
-//! Applications such as image decoders read whole files through a small buffer. If recent files
-//! between 64 KiB and 1 MiB were read from start to end, the first read of the next such file
-//! fetches all of it.
-//!
-//! A long stream into the kernel's page cache evicts the chunks that it has passed (*drop-behind*).
-//! Their buffers are then reused, which is much cheaper than faulting in new memory.
+//! - **A run is expected to end where earlier runs did that got as far.** A record, a tensor or a
+//!   whole file then takes about one round trip, and little of what follows it is fetched. The
+//!   kernel's own read-ahead is part of every run, so nothing is added to it.
+//! - **What has no precedent is expected to double.** This holds for a run that outgrows the
+//!   earlier ones, and for a [`Sweep`] of many runs.
 
-use std::hash::RandomState;
-use std::ops::RangeInclusive;
-use std::time::Duration;
+use std::ops::Range;
 
-use dfs_proto::limits::{self, SLOT_BYTES};
+use dfs_proto::limits::{SLOT_BYTES, SMALL_FILE_BYTES_MAX};
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
-use dfs_proto::wire::namespace::Source;
+use dfs_proto::types::{ByteRange, InodeId};
 
-use crate::chunks::Chunks;
-use crate::cluster::Cluster;
+use super::runs::{DROP_BEHIND_BYTES_MIN, History, Progress, RUNS_MAX, Run, Sweep};
 use crate::lru::Lru;
-use crate::metadata::layouts::Layout;
 
-/// Minimum stream length for background prefetching.
-pub(super) const STREAMING_BYTES_MIN: u64 = 512 << 10;
-/// Minimum stream length for enlarging fetches. A shorter stream may be just the kernel's own
-/// read-ahead, triggered by a read of two adjacent pages.
-const ENLARGING_BYTES_MIN: u64 = 32 << 10;
-/// Minimum stream length for drop-behind.
-const DROP_BEHIND_BYTES_MIN: u64 = 16 << 20;
-/// Further chunks of a fragmented slot stay cached.
-const DROPPED_CHUNKS_PER_SLOT_MAX: usize = 4;
-/// Maximum number of evicted chunks that drop-behind remembers.
-const REMEMBERED_DROPS_MAX: usize = 4096;
-/// Maximum number of files still fetched whole after applications stop reading files to the end.
-const WHOLE_FILES_MAX: u32 = 4;
-/// Maximum read-ahead per stream. It fills 100 Gbit/s at a round-trip time of 2.5 ms.
-const WINDOW_BYTES_MAX: u64 = 32 << 20;
-/// How many reads may overtake another one without ending the stream. Concurrent requests from the
-/// kernel arrive in any order.
-const REORDERED_READS_MAX: u64 = 4;
-/// A stream that is idle for this long loses its share of the prefetch budget.
-const IDLE_AFTER: Duration = Duration::from_secs(2);
+/// Maximum read-ahead per run. It fills 100 Gbit/s at a round-trip time of 2.5 ms.
+pub(super) const WINDOW_BYTES_MAX: u64 = 32 << 20;
+/// Read-ahead is at most this many times the run's length, which limits the cost of a wrong guess.
+const GROWTH_MAX: u64 = 64;
+/// A run doubles only if it was this long before its latest read. A shorter one may be just the
+/// kernel's read-ahead for two adjacent pages.
+const DOUBLING_BYTES_MIN: u64 = 32 << 10;
+/// Which of the precedents' lengths is expected if the file fits into the cache, where an excess
+/// may be read later.
+const GENEROUS_PERCENTILE: usize = 60;
+/// In a larger file, an excess is lost. Read-ahead then goes up to the median, but exceeds what the
+/// run has read only as far as nearly all precedents went.
+const CAUTIOUS_PERCENTILE: usize = 10;
+/// It takes this many runs after seeks to make a pattern.
+const PRECEDENTS_MIN: usize = 2;
+/// A run from the start of a file is compared with this many others.
+const FILE_PRECEDENTS_MAX: usize = 6;
+/// A file that was read whole is a precedent for files of up to this many times its size.
+const SIZE_RATIO_MAX: u64 = 8;
 const FILES_MAX: usize = 256;
-const STREAMS_PER_FILE_MAX: usize = 32;
 
-#[derive(Debug)]
-struct Stream {
-    start: u64,
-    end: u64,
-    /// Bytes read minus bytes skipped, so that strided access does not count as sequential.
-    length: u64,
-    prefetched_until: u64,
-    /// For drop-behind: the chunks of the slots before `passed_slots` that are still cached. The
-    /// layout of those slots may be gone by the time they are evicted.
-    passed: Vec<(u64, ChunkHash)>,
-    passed_slots: u64,
-    last_read: Time,
-    /// The numbers of its first and latest read.
-    reads: RangeInclusive<u64>,
-    /// The expected length, if the stream is a share. It is 0 if no share came before.
-    share_bytes: Option<u64>,
-    /// The length of the share that was read in another file just before this stream began.
-    inherited_bytes: u64,
+/// The memory that read-ahead can count on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    pub(super) cache_bytes: u64,
+    /// How much all readers together may prefetch.
+    pub(super) budget: u64,
 }
 
-impl Stream {
-    /// For a share, the offset up to which data may be fetched.
-    fn horizon(&self) -> Option<u64> {
-        Some(self.end + self.share_bytes?.abs_diff(self.length))
-    }
-
-    /// Where a prefetch that should reach `until` ends. Only the expected end of a share is worth
-    /// splitting a chunk for.
-    fn window_end(&self, until: u64) -> u64 {
-        let whole_chunks = until.next_multiple_of(SLOT_BYTES);
-        match self.horizon() {
-            None => whole_chunks,
-            Some(horizon) if self.share_bytes >= Some(self.length) => whole_chunks.min(horizon),
-            Some(horizon) => whole_chunks.min(horizon / SLOT_BYTES * SLOT_BYTES),
-        }
-    }
-
-    fn contains(&self, read: ByteRange) -> bool {
-        (self.start..self.end).contains(&read.offset)
-    }
-
-    fn is_continued_by(&self, read: ByteRange) -> bool {
-        read.offset.abs_diff(self.end) <= (self.length / 2).min(REORDERED_READS_MAX * read.length)
-    }
+/// The ranges of a file that are worth fetching. Each may be empty.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// Where the read-ahead of the latest run ends.
+    pub(super) until: u64,
+    /// The part of that read-ahead that was not prefetched before.
+    pub(super) beyond_run: Range<u64>,
+    /// Likewise, for the sweep that the run is part of.
+    pub(super) beyond_sweep: Range<u64>,
+    sweep: Option<Sweep>,
 }
 
-/// The streams of recently read files, each list ordered from least to most recently used.
+/// The histories of recently read files.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
-    files: Lru<InodeId, Vec<Stream>>,
-    /// How many more files are expected to be read from start to end.
-    whole_files: u32,
+    files: Lru<InodeId, History>,
     /// Numbers the reads.
     reads: u64,
-    /// The file and length of the share that was read last.
-    last_share: Option<(InodeId, u64)>,
-    /// The chunks that drop-behind has evicted recently.
-    dropped: Lru<ChunkHash, (), RandomState>,
 }
 
 impl ReadAhead {
-    /// Records a read, with the file's size if it is known. Returns how many bytes were read
-    /// sequentially before it. If the whole file is expected to be read, returns half its size
-    /// instead, which makes [`choose_range`] fetch the whole chunk.
-    pub(crate) fn on_read(
+    /// Records a read that lies within a file of `size` bytes. Returns `None` if there is nothing
+    /// to read ahead.
+    pub(super) fn on_read(
         &mut self,
         now: Time,
         ino: InodeId,
         read: ByteRange,
-        size: Option<u64>,
-    ) -> u64 {
+        size: u64,
+    ) -> Option<Progress> {
+        if read.length == 0 || size <= SMALL_FILE_BYTES_MAX {
+            return None;
+        }
+
         self.reads += 1;
-        let streams = self.files.use_or_insert(ino, Vec::new);
-        let mut stream = match streams.iter().rposition(|stream| stream.is_continued_by(read)) {
-            Some(index) => streams.remove(index),
-            None => {
-                let inherited = self.last_share.filter(|(file, _)| *file != ino);
-                Stream {
-                    start: read.offset,
-                    end: read.offset,
-                    length: 0,
-                    prefetched_until: 0,
-                    passed: Vec::new(),
-                    passed_slots: 0,
-                    last_read: now,
-                    reads: self.reads..=self.reads,
-                    share_bytes: None,
-                    inherited_bytes: inherited.map_or(0, |(_, length)| length),
-                }
-            }
-        };
-        let mut before = stream.length - read.offset.saturating_sub(stream.end);
-        stream.end = stream.end.max(read.end());
-        stream.length = (before + read.length).min(stream.end - stream.start);
-        stream.last_read = now;
-        stream.reads = *stream.reads.start()..=self.reads;
-        if stream.start > 0 && size.is_none_or(|size| size > SLOT_BYTES) {
-            // A stream that was read since this one began belongs to another thread, and may be
-            // far from its end. A very short one is an index or a header.
-            let previous = streams.iter().rfind(|other| {
-                other.reads.end() < stream.reads.start() && other.length > ENLARGING_BYTES_MIN
-            });
-            let previous_bytes = previous.map_or(0, |previous| previous.length);
-            stream.share_bytes = Some(previous_bytes.max(stream.inherited_bytes));
-            if stream.length > ENLARGING_BYTES_MIN {
-                self.last_share = Some((ino, stream.length));
-            }
-        }
-        let medium = limits::SMALL_FILE_BYTES_MAX + 1..=SLOT_BYTES;
-        if let Some(size) = size.filter(|size| medium.contains(size)) {
-            if read.offset == 0 && self.whole_files > 0 {
-                self.whole_files -= 1;
-                before = size / 2; // Enough for `choose_range` to take the whole chunk.
-            }
-            if stream.length >= size {
-                self.whole_files = (self.whole_files + 2).min(WHOLE_FILES_MAX);
-            }
-        }
-        if streams.len() == STREAMS_PER_FILE_MAX {
-            streams.remove(0);
-        }
-        streams.push(stream);
+        let file = self.files.use_or_insert(ino, History::default);
+        file.size = size;
+        let progress = file.record(now, self.reads, read);
         if self.files.len() > FILES_MAX {
             self.files.pop_oldest();
         }
-        before
+        Some(progress)
     }
 
-    /// If `read` is part of a share, returns how many bytes may be fetched beyond it.
-    pub(crate) fn ahead_max(&self, ino: InodeId, read: ByteRange) -> Option<u64> {
-        let stream = self.files.get(&ino)?.iter().rfind(|stream| stream.contains(read))?;
-        Some(stream.horizon()?.saturating_sub(read.end()))
-    }
-
-    /// Fills the window of the stream that contains `read`, as far as the file's layout is cached.
-    pub(super) fn prefetch(
-        &mut self,
-        cluster: &mut Cluster,
-        chunks: &mut Chunks,
-        ino: InodeId,
-        read: ByteRange,
-    ) {
-        let budget = chunks.prefetch_budget() / self.active_streams(cluster.now()).max(1);
-        let mut streams = self.files.get_mut(&ino).into_iter().flatten();
-        let Some(stream) = streams.rfind(|stream| stream.contains(read)) else { return };
-        let offset = stream.prefetched_until.max(stream.end);
-        let until = stream.end + stream.length.min(budget.clamp(SLOT_BYTES, WINDOW_BYTES_MAX));
-        let end = stream.window_end(until);
-        if offset < until.min(end)
-            && let Some(layout) = cluster.layouts.find(ino, ByteRange { offset, length: 1 })
-        {
-            let window = ByteRange { offset, length: end.min(layout.covered.end()) - offset };
-            let ahead_max = stream.share_bytes.and(Some(0));
-            stream.prefetched_until =
-                prefetch_chunks(cluster, chunks, &layout, window, SLOT_BYTES, ahead_max);
+    /// Records that a read has begun or ceased to wait for its data.
+    pub(crate) fn set_waiting(&mut self, ino: InodeId, read: ByteRange, is_waiting: bool) {
+        let runs = self.files.get_mut(&ino).into_iter().flat_map(|file| &mut file.runs);
+        for run in runs.filter(|run| (run.start..run.end).contains(&read.offset)) {
+            run.is_waiting = is_waiting;
         }
     }
 
-    /// Evicts the chunks that a long stream has passed. `read` is about to continue it.
-    pub(crate) fn drop_behind(
-        &mut self,
-        cluster: &Cluster,
-        chunks: &mut Chunks,
-        ino: InodeId,
-        read: ByteRange,
-    ) {
-        let chunks_of = |slot: u64| {
-            let range = ByteRange { offset: slot * SLOT_BYTES, length: SLOT_BYTES };
-            let layout = cluster.layouts.find(ino, ByteRange { length: 1, ..range });
-            let extents = layout.iter().flat_map(|layout| layout.within(range));
-            let hashes = extents.filter_map(|extent| match extent.source {
-                Source::Chunk { hash, .. } => Some(hash),
-                _ => None,
-            });
-            hashes.take(DROPPED_CHUNKS_PER_SLOT_MAX).collect()
+    /// The length of the run that `read` would continue, or 0.
+    pub(crate) fn run_bytes(&self, ino: InodeId, read: ByteRange) -> u64 {
+        let Some(file) = self.files.get(&ino) else { return 0 };
+        file.position(read).map_or(0, |index| file.runs[index].length)
+    }
+
+    pub(super) fn history_mut(&mut self, ino: InodeId) -> Option<&mut History> {
+        self.files.get_mut(&ino)
+    }
+
+    /// Decides what to fetch after `read`, which was recorded last.
+    pub(super) fn plan(&self, now: Time, ino: InodeId, read: ByteRange, room: Room) -> Plan {
+        let Some(file) = self.files.get(&ino) else { return Plan::default() };
+        let Some(run) = file.runs.last() else { return Plan::default() };
+        let limit = |from: u64, until: u64| {
+            let mut until = until.min(next_barrier(file, from));
+            if until > from + SLOT_BYTES {
+                let share = room.budget / (1 + self.competitors(now, run));
+                let window = share.clamp(SLOT_BYTES, WINDOW_BYTES_MAX);
+                until = until.min((from + window).next_multiple_of(SLOT_BYTES));
+            }
+            until
         };
-        let passed = self.take_passed(cluster.now(), ino, read, chunks_of);
-        passed.into_iter().flatten().for_each(|hash| chunks.cache.remove(&hash));
+
+        let until = limit(run.end, self.expected_end(file, run, read, room));
+        let sweep = file.current_sweep();
+        let beyond_sweep = sweep.map_or(0..0, |sweep| {
+            let expected_end = double(sweep.end, sweep.end - sweep.start, sweep.previous_bytes);
+            sweep.prefetched_until..limit(sweep.end, expected_end)
+        });
+
+        Plan { until, beyond_run: run.end.max(run.prefetched_until)..until, beyond_sweep, sweep }
     }
 
-    /// The chunks that the stream of `read` no longer needs.
-    fn take_passed(
-        &mut self,
-        now: Time,
-        ino: InodeId,
-        read: ByteRange,
-        chunks_of: impl Fn(u64) -> Vec<ChunkHash>,
-    ) -> Option<Vec<ChunkHash>> {
-        let streams = self.files.get_mut(&ino)?;
-        let index = streams.iter().rposition(|stream| stream.is_continued_by(read))?;
-        let stream = &mut streams[index];
-        let (first, end) = (stream.start.div_ceil(SLOT_BYTES), stream.end / SLOT_BYTES);
-        let skipped = end.saturating_sub(WINDOW_BYTES_MAX / SLOT_BYTES);
-        for slot in std::mem::replace(&mut stream.passed_slots, end).max(first).max(skipped)..end {
-            stream.passed.extend(chunks_of(slot).into_iter().map(|hash| (slot, hash)));
+    /// Records the part of the latest plan that was carried out.
+    pub(super) fn on_prefetched(&mut self, ino: InodeId, done: Plan) {
+        let Some(file) = self.files.get_mut(&ino) else { return };
+        if let Some(run) = file.runs.last_mut() {
+            run.prefetched_until = run.prefetched_until.max(done.beyond_run.end);
         }
-        stream.passed.retain(|(slot, _)| *slot >= skipped);
-        let kept = read.offset.saturating_sub(REORDERED_READS_MAX * read.length) / SLOT_BYTES;
-        let first = stream.passed.first()?.0;
-        if stream.length < DROP_BEHIND_BYTES_MIN || first >= kept {
-            return None;
+        if let Some(sweep) = done.sweep {
+            let prefetched_until = sweep.prefetched_until.max(done.beyond_sweep.end);
+            file.sweep = Sweep { prefetched_until, ..sweep };
         }
-        let passed = stream.passed.extract_if(.., |(slot, _)| *slot < kept);
-        let mut passed = Vec::from_iter(passed.map(|(_, hash)| hash));
-        // A chunk may recur in the window, and would not be prefetched again.
-        let window = kept..stream.prefetched_until.max(read.end()).div_ceil(SLOT_BYTES);
-        window.flat_map(chunks_of).for_each(|needed| passed.retain(|hash| *hash != needed));
-        // Another stream may be about to read these slots. If it has read them already, the page
-        // cache evidently does not keep them.
-        let needs_them = |other: &Stream| {
-            other.length >= STREAMING_BYTES_MIN
-                && other.start < kept * SLOT_BYTES
-                && (other.end > first * SLOT_BYTES || now.since(other.last_read) < IDLE_AFTER)
-        };
-        let mut others = streams[..index].iter().chain(&streams[index + 1..]);
-        if others.any(needs_them) {
-            return None;
-        }
-        // Forks and copies share chunks but not pages, so keep a chunk that was needed again.
-        passed.retain(|hash| self.dropped.get(hash).is_none());
-        for hash in &passed {
-            self.dropped.use_or_insert(*hash, || ());
-            if self.dropped.len() > REMEMBERED_DROPS_MAX {
-                self.dropped.pop_oldest();
+    }
+
+    /// Where `run` will probably end. `read` is its latest read.
+    fn expected_end(&self, file: &History, run: &Run, read: ByteRange, room: Room) -> u64 {
+        let mut remainders = Vec::with_capacity(RUNS_MAX);
+        let mut longest = 0;
+        for (size, earlier) in self.precedents(file, run) {
+            let is_whole_file = earlier.start == 0 && earlier.end >= size;
+            if is_whole_file {
+                if file.size / SIZE_RATIO_MAX <= size {
+                    remainders.push(file.size);
+                }
+                continue;
+            }
+
+            longest = longest.max(earlier.length);
+            // A reader that takes each record with one call is done, however long others were.
+            if earlier.steps == run.steps {
+                remainders.push(0);
+            } else if earlier.steps > run.steps && earlier.length >= run.length {
+                remainders.push(earlier.length - run.length);
             }
         }
-        Some(passed)
-    }
 
-    /// The number of streams that have prefetched data left to read.
-    fn active_streams(&self, now: Time) -> u64 {
-        let streams = self.files.values().flatten();
-        let is_active = |stream: &&Stream| {
-            stream.prefetched_until > stream.end && now.since(stream.last_read) < IDLE_AFTER
+        let precedents_min = if run.start == 0 { 1 } else { PRECEDENTS_MIN };
+        if remainders.len() < precedents_min {
+            let is_sequential = run.steps > 1 && run.length >= read.length + DOUBLING_BYTES_MIN;
+            return if is_sequential { double(run.end, run.length, longest) } else { run.end };
+        }
+
+        remainders.sort_unstable();
+        let percentile = |percent: usize| remainders[(remainders.len() * percent - 1) / 100];
+        let remainder = if file.size <= room.cache_bytes {
+            percentile(GENEROUS_PERCENTILE)
+        } else {
+            let proven = run.length.saturating_sub(read.length.max(DOUBLING_BYTES_MIN));
+            proven.clamp(percentile(CAUTIOUS_PERCENTILE), percentile(50))
         };
-        streams.filter(is_active).count() as u64
+        (run.end + remainder).min(extend(run.end, GROWTH_MAX * run.length.min(WINDOW_BYTES_MAX)))
+    }
+
+    /// The latest finished runs that are comparable to `run`, each with the size of its file.
+    /// Reading from the start of a file says little about reading after a seek, and other files
+    /// count only until this one has a pattern of its own.
+    fn precedents<'a>(
+        &'a self,
+        file: &'a History,
+        run: &'a Run,
+    ) -> impl Iterator<Item = (u64, &'a Run)> {
+        let comparable = move |file: &'a History| {
+            let runs = file.runs.iter().rev().filter(move |other| other.precedes(run));
+            let runs = runs.filter(move |other| (other.start == 0) == (run.start == 0));
+            runs.map(move |other| (file.size, other))
+        };
+
+        let (files_max, runs_max) = if run.start == 0 {
+            (FILES_MAX, FILE_PRECEDENTS_MAX)
+        } else if comparable(file).count() > PRECEDENTS_MIN {
+            (1, RUNS_MAX)
+        } else {
+            (RUNS_MAX, RUNS_MAX)
+        };
+        self.files.newest_first().take(files_max).flat_map(comparable).take(runs_max)
+    }
+
+    /// The number of concurrent runs that have prefetched data left to read.
+    fn competitors(&self, now: Time, run: &Run) -> u64 {
+        let runs = self.files.values().flat_map(|file| &file.runs);
+        let others = runs.filter(|other| other.first_read != run.first_read);
+        let active = others.filter(|other| !other.precedes(run) && !other.is_idle(now));
+        active.filter(|other| other.prefetched_until > other.end).count() as u64
     }
 }
 
-/// Prefetches the chunks of the range into the cache. Returns the file offset reached, which is
-/// before the range's end if too much data is in flight or the allowance is exhausted. See
-/// [`choose_range`] for `stream_bytes` and `ahead_max`.
-pub(crate) fn prefetch_chunks(
-    cluster: &mut Cluster,
-    chunks: &mut Chunks,
-    layout: &Layout,
-    range: ByteRange,
-    stream_bytes: u64,
-    ahead_max: Option<u64>,
-) -> u64 {
-    for extent in layout.within(range) {
-        let Source::Chunk { hash, offset } = &extent.source else { continue };
-        let Some(location) = layout.location(hash) else { continue };
-        let before = chunks.fetching_bytes();
-        if before >= chunks.prefetch_budget() || !cluster.data_allowance.is_available() {
-            return extent.offset;
-        }
-        let from = range.offset.saturating_sub(extent.offset).min(extent.length);
-        let until = range.end().saturating_sub(extent.offset).min(extent.length);
-        let part = ByteRange { offset: *offset as u64 + from, length: until.saturating_sub(from) };
-        if part.length > 0
-            && part.end() <= location.length as u64
-            && chunks.cache.find(hash, part).is_none()
-        {
-            let part = choose_range(part, location.length as u64, stream_bytes, ahead_max);
-            chunks.fetch(&mut cluster.io, None, location, part);
-            cluster.data_allowance.spend(chunks.fetching_bytes().saturating_sub(before));
-        }
-    }
-    range.end()
+/// Where read-ahead from `offset` has to stop: at the end of the file, or at a long run, whose data
+/// is probably in the kernel's page cache and no longer in ours.
+fn next_barrier(file: &History, offset: u64) -> u64 {
+    let long = file.runs.iter().filter(|run| run.length >= DROP_BEHIND_BYTES_MIN);
+    long.map(|run| run.start).filter(|start| *start >= offset).fold(file.size, u64::min)
 }
 
-/// Returns the range of a chunk to fetch. This is normally `range`, extended by the `stream_bytes`
-/// that were read sequentially before it, and aligned so that it can be verified against the chunk
-/// hash. Except early in a stream, the whole chunk is fetched in two cases:
-///
-/// - At least half of the chunk is needed.
-/// - The chunk is small and at least a quarter of it is needed.
-///
-/// In a share, the range is only extended, by at most `ahead_max`.
-pub(super) fn choose_range(
-    range: ByteRange,
-    total: u64,
-    stream_bytes: u64,
-    ahead_max: Option<u64>,
-) -> ByteRange {
-    if (1..ENLARGING_BYTES_MIN).contains(&stream_bytes) {
-        return dfs_proto::chunk_tree::widen(range, total);
+/// The expected end of a run or sweep that has reached `end` and `length`. What lies beyond the
+/// length of an earlier one may belong to another rank, so read-ahead stops there, and grows again
+/// only with what is read past that point.
+fn double(end: u64, length: u64, earlier_length: u64) -> u64 {
+    match earlier_length.checked_sub(length) {
+        Some(remainder) => extend(end, length).min(end + remainder),
+        None => extend(end, length - earlier_length),
     }
-    if let Some(ahead_max) = ahead_max {
-        // Take all that the background prefetch will, so that it does not fetch a part again.
-        let ahead = if stream_bytes >= STREAMING_BYTES_MIN { total } else { stream_bytes };
-        let range = ByteRange { length: range.length + ahead.min(ahead_max), ..range };
-        return dfs_proto::chunk_tree::widen(range, total);
-    }
-    let range = ByteRange { length: range.length + stream_bytes, ..range };
-    if total <= limits::SMALL_FILE_BYTES_MAX && range.length >= total / 4
-        || range.length >= total / 2
-    {
-        return ByteRange { offset: 0, length: total };
-    }
-    dfs_proto::chunk_tree::widen(range, total)
+}
+
+/// An offset about `bytes` after `offset`. It is aligned, so that long runs fetch whole chunks, and
+/// few reads have to be copied together from two fetches.
+fn extend(offset: u64, bytes: u64) -> u64 {
+    let alignment = (bytes.next_power_of_two() / 2).clamp(1, SLOT_BYTES);
+    (offset + bytes + alignment / 2) / alignment * alignment
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Reads the blocks of one file, and returns the stream length before the last, in blocks.
-    fn stream_length(blocks: impl IntoIterator<Item = u64>) -> u64 {
-        let mut read_ahead = ReadAhead::default();
-        blocks.into_iter().fold(0, |_, block| {
-            let read = ByteRange { offset: block * 4096, length: 4096 };
-            read_ahead.on_read(Time(0), InodeId(1), read, None) / 4096
-        })
-    }
+    const ROOM: Room = Room { cache_bytes: 256 << 20, budget: 85 << 20 };
+    const IMAGE: u64 = 150_000;
+    const HEADER: Range<u64> = 0..4096;
 
-    #[test]
-    fn streams_survive_reordering_but_not_seeks_or_strides() {
-        assert_eq!(stream_length(0..=10), 10);
-        assert_eq!(stream_length((0..10).chain([11, 10, 12])), 11);
-        assert_eq!(stream_length((0..10).chain([50])), 0);
-        assert_eq!(stream_length((0..10).chain((10..100).step_by(4))), 0);
-        assert_eq!(stream_length([0, 1].into_iter().chain([1; 100])), 2);
+    /// Records a read, and returns where its read-ahead ends.
+    fn read(policy: &mut ReadAhead, file: u64, size: u64, range: Range<u64>) -> u64 {
+        let read = ByteRange { offset: range.start, length: range.end - range.start };
+        policy.on_read(Time(0), InodeId(file), read, size);
+        policy.plan(Time(0), InodeId(file), read, ROOM).until
     }
 
     /// For two pages at the start of a file, Linux requests 16 KiB and then up to 64 KiB.
     #[test]
     fn first_kernel_read_ahead_is_not_enlarged() {
-        let second = ByteRange { offset: 16 << 10, length: 64 << 10 };
-        for total in [100_000, 150_000, SLOT_BYTES] {
-            assert_eq!(choose_range(second, total, second.offset, None), second);
+        for size in [100_000, IMAGE, SLOT_BYTES] {
+            let policy = &mut ReadAhead::default();
+            assert_eq!(read(policy, 1, size, 0..16 << 10), 16 << 10);
+            assert_eq!(read(policy, 1, size, 16 << 10..80 << 10), 80 << 10);
         }
     }
 
     #[test]
     fn files_are_fetched_whole_only_while_they_are_read_whole() {
-        const SIZE: u64 = 150_000;
-        let mut read_ahead = ReadAhead::default();
-        let mut fetches_all = |file, length| {
-            let read = ByteRange { offset: 0, length };
-            let stream_bytes = read_ahead.on_read(Time(0), InodeId(file), read, Some(SIZE));
-            choose_range(read, SIZE, stream_bytes, None).length == SIZE
-        };
-        assert!(!fetches_all(0, 4096));
-        assert!((1..10).all(|file| fetches_all(file, SIZE)));
-        let wasted = (10..20).filter(|file| fetches_all(*file, 4096)).count();
-        assert_eq!(wasted, WHOLE_FILES_MAX as usize);
+        let policy = &mut ReadAhead::default();
+        assert!(read(policy, 0, IMAGE, HEADER) < IMAGE);
+        (1..10).for_each(|file| _ = read(policy, file, IMAGE, 0..IMAGE));
+
+        let wasted = (10..20).filter(|file| read(policy, *file, IMAGE, HEADER) == IMAGE);
+        assert_eq!(wasted.count(), 4);
     }
 
     #[test]
-    fn only_the_first_long_stream_drops_behind() {
-        const PIECE: u64 = SLOT_BYTES / 4;
-        let dropped = |read_ahead: &mut ReadAhead, slots: std::ops::Range<u64>| {
-            let chunks_of = |slot: u64| vec![ChunkHash([slot as u8; 32])];
-            let mut dropped = Vec::new();
-            for piece in slots.start * 4..slots.end * 4 {
-                let read = ByteRange { offset: piece * PIECE, length: PIECE };
-                let passed = read_ahead.take_passed(Time(0), InodeId(1), read, chunks_of);
-                dropped.extend(passed.into_iter().flatten().map(|hash| hash.0[0]));
-                read_ahead.on_read(Time(0), InodeId(1), read, None);
-            }
-            dropped
-        };
-        let read_ahead = &mut ReadAhead::default();
-        let short = DROP_BEHIND_BYTES_MIN / SLOT_BYTES;
-        assert!(dropped(read_ahead, 0..short).is_empty());
-        assert_eq!(dropped(read_ahead, short..40), Vec::from_iter(0..38));
-        assert!(dropped(read_ahead, 0..30).is_empty(), "the file is read again");
-        assert!(dropped(read_ahead, 100..140).is_empty(), "other streams may follow");
-        read_ahead.files.remove(&InodeId(1));
-        assert!(dropped(read_ahead, 0..40).is_empty(), "a fork has the same chunks");
-    }
+    fn waiting_readers_are_no_precedents() {
+        let policy = &mut ReadAhead::default();
+        read(policy, 0, IMAGE, 0..IMAGE);
 
-    #[test]
-    fn interleaved_streams_are_tracked_up_to_the_limit() {
-        for (streams, length) in [(STREAMS_PER_FILE_MAX, 4), (STREAMS_PER_FILE_MAX + 1, 0)] {
-            let round = |block| (0..streams as u64).map(move |stream| stream * 1000 + block);
-            assert_eq!(stream_length((0..5).flat_map(round)), length);
+        for file in 1..FILES_MAX as u64 / 2 {
+            assert_eq!(read(policy, file, IMAGE, HEADER), IMAGE);
+            policy.set_waiting(InodeId(file), ByteRange { offset: 0, length: HEADER.end }, true);
         }
+    }
+
+    #[test]
+    fn read_ahead_is_limited_by_growth_window_and_earlier_scans() {
+        const SIZE: u64 = 200 << 20;
+        let policy = &mut ReadAhead::default();
+        read(policy, 0, SIZE, 0..SIZE);
+
+        assert_eq!(read(policy, 1, SIZE, HEADER), GROWTH_MAX * (16 << 10));
+        assert_eq!(read(policy, 1, SIZE, HEADER.end..8 << 20), (8 << 20) + WINDOW_BYTES_MAX);
+
+        read(policy, 1, SIZE, 20 << 20..(20 << 20) + DROP_BEHIND_BYTES_MIN);
+        assert_eq!(read(policy, 1, SIZE, 8 << 20..9 << 20), 20 << 20);
     }
 }

@@ -8,10 +8,10 @@ use dfs_proto::types::{ByteRange, Delegation, FileKind, InodeId};
 use dfs_proto::wire::message::Response;
 
 use crate::calls::data_path::{DataPath, Finished, schedule_retry};
+use crate::calls::read::chunk_prefetch::prefetch_chunks;
 use crate::calls::read::extents::ExtentMap;
 use crate::calls::read::machine::{Read, ReadStep};
 use crate::calls::read::prefetch::{prefetch_on_miss, prefetch_on_read};
-use crate::calls::read::read_ahead::prefetch_chunks;
 use crate::calls::table::{Compaction, Work};
 use crate::calls::write::machine::WritePurpose;
 use crate::calls::write::patches::plan_compaction;
@@ -69,16 +69,15 @@ impl DataPath {
         range: ByteRange,
         dirty: DirtySnapshot,
     ) -> Finished {
-        let (id, now) = (caller.id, cluster.now());
+        let id = caller.id;
         if cluster.layouts.take_compactable(ino) {
             self.planner.on_hint(&mut cluster.io, ino, &[0]);
         }
         let cached_layout = cluster.layouts.find(ino, range);
         cluster.layouts.mark_used(ino);
         let attributes = cluster.attributes(ino);
-        let size = attributes.map(|attrs| attrs.size);
-        let stream_bytes = self.read_ahead.on_read(now, ino, range, size);
-        let mut read = Box::new(Read::new(ino, range, dirty, stream_bytes));
+        let mut read = Box::new(Read::new(ino, range, dirty));
+
         // Skip the leader if the attributes are valid and the cached layout matches their version.
         if let Some(attributes) = attributes.filter(|attrs| attrs.kind == FileKind::File) {
             let length = range.end().min(attributes.size).saturating_sub(range.offset);
@@ -93,12 +92,15 @@ impl DataPath {
                 return self.on_read_step(cluster, id, step);
             }
         }
+
         if let Some(layout) = &cached_layout {
             // The layout is probably still valid and chunks are immutable, so fetch them while it
             // is revalidated.
-            let ahead_max = self.read_ahead.ahead_max(ino, range);
-            prefetch_chunks(cluster, &mut self.chunks, layout, range, stream_bytes, ahead_max);
+            let budget = self.chunks.prefetch_budget();
+            prefetch_chunks(cluster, &mut self.chunks, layout, range, budget);
         }
+
+        read.run_bytes = self.read_ahead.run_bytes(ino, range);
         let is_cold = cached_layout.is_none();
         read.query_extents(cluster, id, cached_layout);
         self.register_call(cluster, caller, Work::Read(read));
@@ -114,9 +116,10 @@ impl DataPath {
         self.register_call(cluster, caller, Work::Read(Box::new(read)));
     }
 
-    /// See [`ReadAhead::drop_behind`].
+    /// See [`crate::calls::read::drop_behind`].
     pub(crate) fn drop_behind(&mut self, cluster: &Cluster, ino: InodeId, read: ByteRange) {
-        self.read_ahead.drop_behind(cluster, &mut self.chunks, ino, read);
+        let cache = &mut self.chunks.cache;
+        self.drop_behind.on_paged_read(cluster, cache, &mut self.read_ahead, ino, read);
     }
 
     /// Handles the reply to an extent query.
@@ -179,7 +182,12 @@ impl DataPath {
             running.deadline = cluster.io.op_deadline();
         }
         let late = now >= running.deadline;
-        let step = self.table.read_mut(id)?.on_fetched(fetched, late);
+
+        let read = self.table.read_mut(id)?;
+        let step = read.on_fetched(fetched, late);
+        if step != ReadStep::Wait {
+            self.read_ahead.set_waiting(read.map.ino, read.map.range, false);
+        }
         self.on_read_step(cluster, id, step)
     }
 
