@@ -18,7 +18,6 @@ import weakref
 from typing import TYPE_CHECKING, Any
 
 import fsspec.spec
-import fsspec.transaction
 
 from ._native import Handle, Staged, Writer
 
@@ -297,6 +296,16 @@ class File(io.BufferedIOBase):
             self._staged.close()
             self._staged = None
 
+    def _cancel_if_open(self) -> None:
+        """Drops the data, but leaves the file open, so that even its writer's `close` fails."""
+        with self._lock:
+            if self._target and self._staged:
+                reason = "the transaction ended while another task was writing"
+                self._failure = OSError(errno.ECANCELED, reason, self.path)
+                self._target.close()
+                self._staged.close()
+                self._staged = None
+
     def _needs_flush(self) -> bool:
         return self.writable() and not (self.closed or self._is_inherited or self._failure)
 
@@ -330,25 +339,6 @@ class BlockCacheFile(fsspec.spec.AbstractBufferedFile):  # type: ignore[misc]
             # fsspec marks blocks as cached before it fetches them, so a retry would read zeros.
             getattr(self.cache, "blocks", set()).clear()
             raise
-
-
-class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
-    """Commits nothing if a write failed."""
-
-    def complete(self, commit: bool = True) -> None:
-        files = list(self.files)
-        self.files.clear()
-        super().complete(commit)
-        try:
-            if commit:
-                for file in files:
-                    file.close()
-                    file._check_writes()
-                for file in files:
-                    file.commit()
-        finally:
-            for file in files:
-                file.discard()
 
 
 def _all_files() -> list[File]:

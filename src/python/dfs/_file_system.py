@@ -24,10 +24,11 @@ from fsspec.core import get_compression
 from fsspec.implementations.local import make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
-from . import _sessions
+from . import _sessions, _transactions
 from ._compression import compressed
-from ._file import BlockCacheFile, File, Transaction
+from ._file import BlockCacheFile, File
 from ._native import Session, parse_size
+from ._transactions import Transaction
 from ._transfers import Transfer
 
 if TYPE_CHECKING:
@@ -155,6 +156,24 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         session = _sessions.get(self._options)
         self._is_used = True
         return session
+
+    @property
+    def transaction(self) -> Transaction:
+        """A block whose files appear when it ends. Other threads and processes stay outside it."""
+        return self.transaction_type(self)
+
+    def start_transaction(self) -> Transaction:
+        transaction = self.transaction
+        transaction.start()
+        return transaction
+
+    @property
+    def _intrans(self) -> bool:
+        return _transactions.current(self) is not None
+
+    @_intrans.setter
+    def _intrans(self, value: bool) -> None:
+        """fsspec sets this in `__init__`."""
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
@@ -307,13 +326,21 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
     ) -> Any:
         """Opens a file. Mode `w` empties it at once, except in a `transaction`.
 
+        With `autocommit=False`, the old file stays until the new one's `commit` replaces it.
         `block_size` limits the read buffer. Text modes take `encoding`, `errors` and `newline`.
         """
         # Only the block cache, which calls `_open` directly, may get a file that reads by path.
         kwargs.pop("cache_type", None)
-        if "b" in mode and (codec := get_compression(self._strip_protocol(path), compression)):
-            return compressed(super().open(path, mode, block_size, **kwargs), codec)
-        return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+        if "b" not in mode:
+            return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+
+        name, batch = self._strip_protocol(path), _transactions.current(self)
+        codec = get_compression(name, compression)
+        autocommit = kwargs.pop("autocommit", batch is None)
+        file = self._open(name, mode, autocommit=autocommit, block_size=block_size, **kwargs)
+        if batch and not autocommit and file.writable():
+            batch.add(file)
+        return compressed(file, codec) if codec else file
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
         kind = mode.replace("b", "", 1).replace("+", "", 1)
@@ -433,13 +460,13 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
 
     @contextmanager
     def _staged(self, path: Path, is_exclusive: bool) -> Iterator[File]:
-        mode = "xb" if is_exclusive else "wb"
+        mode, batch = "xb" if is_exclusive else "wb", _transactions.current(self)
         file = self._open(self._strip_protocol(path), mode, autocommit=False)
         try:
             yield file
             file.close()
-            if self._intrans:
-                self.transaction.files.append(file)
+            if batch:
+                batch.add(file)
             else:
                 file.commit()
         except BaseException:

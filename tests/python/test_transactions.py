@@ -1,0 +1,119 @@
+"""A write that returns is there, and one that raises leaves the old file, whatever others do."""
+
+import asyncio
+import gc
+import threading
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+import dfs
+from support import in_child
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_overlapping_transactions_of_threads(fs: dfs.FileSystem, fails: bool) -> None:
+    fs.pipe({"/first": b"old", "/second": b"old"})
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    def second() -> None:
+        with fs.transaction, fs.open("/second", "wb") as file:
+            file.write(b"half")
+            has_begun.set()
+            assert may_end.wait(30)
+            file.write(b" and half")
+
+    with ThreadPoolExecutor() as pool:
+        with suppress(KeyError), fs.transaction, fs.open("/first", "wb") as file:
+            file.write(b"new")
+            other = pool.submit(second)
+            assert has_begun.wait(30)
+            if fails:
+                raise KeyError
+        meanwhile = fs.cat("/*")
+        may_end.set()
+        other.result()
+
+    assert meanwhile == {"/first": b"old" if fails else b"new", "/second": b"old"}
+    assert fs.cat("/second") == b"half and half"
+
+
+def test_other_threads_and_processes_stay_outside(fs: dfs.FileSystem) -> None:
+    def write(name: str) -> None:
+        fs.pipe(f"/{name}/piped", b"1")
+        with fs.open(f"/{name}/appended", "a") as file:
+            file.write("1")
+        with fs.transaction:
+            fs.pipe(f"/{name}/own", b"1")
+
+    with pytest.raises(KeyError), fs.transaction:
+        fs.pipe("/dropped", b"1")
+        in_child(lambda: write("child"))
+        with ThreadPoolExecutor() as pool:
+            pool.submit(write, "thread").result()
+            assert isinstance(pool.submit(fs.end_transaction).exception(), RuntimeError)
+        raise KeyError
+
+    names = ("piped", "appended", "own")
+    expected = {f"/{writer}/{name}": b"1" for writer in ("child", "thread") for name in names}
+    assert fs.cat("/", recursive=True) == expected
+
+
+def test_overlapping_transactions_of_tasks(fs: dfs.FileSystem) -> None:
+    async def write(count: int) -> None:
+        with fs.transaction, fs.open(f"/{count}", "wb") as file:
+            for _ in range(count):
+                file.write(b"x")
+                await asyncio.sleep(0)
+        assert fs.cat(f"/{count}") == b"x" * count
+
+    async def main() -> None:
+        await asyncio.gather(write(1), write(3))
+
+    asyncio.run(main())
+
+
+def test_a_task_that_outlives_its_transaction_fails(fs: dfs.FileSystem) -> None:
+    fs.pipe("/file", b"old")
+
+    async def write() -> None:
+        with fs.open("/file", "wb") as file:
+            file.write(b"half")
+            await asyncio.sleep(0)
+
+    async def main() -> None:
+        with pytest.raises(OSError), fs.transaction:
+            task = asyncio.create_task(write())
+            await asyncio.sleep(0)
+        with pytest.raises(OSError):
+            await task
+
+    asyncio.run(main())
+    assert fs.cat("/file") == b"old"
+
+
+def test_an_inner_transaction_commits_only_its_own_files(fs: dfs.FileSystem) -> None:
+    fs.start_transaction()
+    fs.pipe("/before", b"1")
+    with fs.transaction:
+        fs.pipe("/inner", b"1")
+    fs.pipe("/after", b"1")
+    assert fs.ls("/") == ["/inner"]
+
+    fs.end_transaction()
+    assert fs.ls("/") == ["/after", "/before", "/inner"]
+
+
+def test_an_abandoned_checkpoint_is_freed(fs: dfs.FileSystem) -> None:
+    fs.pipe("/file", b"old")
+    with suppress(KeyError), fs.open("/file", "wb", autocommit=False) as file:
+        file.write(b"half")
+        raise KeyError
+
+    reference = weakref.ref(file)
+    del file
+    gc.collect()
+    assert reference() is None
+    assert fs.cat("/*") == {"/file": b"old"}
