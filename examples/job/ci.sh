@@ -6,5 +6,5 @@ export dir=/tmp/ci-$$
 dfs run --hosts "$HOSTS" "$dir" -- bash -euc '
     cp -r . "$dir/source"
     tr , "\n" <<<"$HOSTS" |
-        xargs -P 0 -I HOST ssh HOST "cd $dir/source && choom -n 1000 -- ./test HOST"
+        xargs -P 0 -I HOST ssh HOST "cd $dir/source && choom -n 300 -- ./test HOST"
 '

@@ -8,7 +8,8 @@ dir=/tmp/job-$PBS_JOBID
 trap 'dfs down "$dir"' EXIT # Also if the job fails or is deleted.
 dfs up "$dir"
 
-# With choom, a job that runs out of memory loses a task, and not its files.
-cp -r input "$dir"                     # Your data goes in,
-mpiexec choom -n 1000 -- ./task "$dir" # your program runs on all hosts,
-cp -r "$dir/output" .                  # and the results come out.
+# With choom, a job that runs out of memory loses a task, and not its files. 300 thousandths
+# of the memory are a little more than the quarter that dfs takes by default.
+cp -r input "$dir"                    # Your data goes in,
+mpiexec choom -n 300 -- ./task "$dir" # your program runs on all hosts,
+cp -r "$dir/output" .                 # and the results come out.

@@ -9,7 +9,8 @@ dfs up "$dir"
 # Fails if tasks have a private /tmp that ssh logins do not share. See README.md.
 srun --ntasks-per-node=1 mountpoint "$dir"
 
-# With choom, a job that runs out of memory loses a task, and not its files.
-cp -r input "$dir"                                      # Your data goes in,
-srun --ntasks-per-node=1 choom -n 1000 -- ./task "$dir" # your program runs on all nodes,
-cp -r "$dir/output" .                                   # and the results come out.
+# With choom, a job that runs out of memory loses a task, and not its files. 300 thousandths
+# of the memory are a little more than the quarter that dfs takes by default.
+cp -r input "$dir"                                     # Your data goes in,
+srun --ntasks-per-node=1 choom -n 300 -- ./task "$dir" # your program runs on all nodes,
+cp -r "$dir/output" .                                  # and the results come out.

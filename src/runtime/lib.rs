@@ -42,12 +42,13 @@ pub mod internal {
     pub use crate::net::liveness::{Liveness, TcpState, Verdict};
     pub use crate::net::resolver::inherit_hosts;
     pub use crate::net::unreachable::{log_unreachable_nodes, unreachable_nodes};
-    pub use crate::oom::{attract_oom_killer, avoid_oom_killer};
+    pub use crate::oom::{adjust_oom_score, avoid_oom_killer};
     #[cfg(feature = "programs")]
     pub use crate::options::{
         log_file::LogLocation,
         log_level::log_warning,
         logging::init_syslog,
+        memory::machine_memory,
         unused::{UnusedOptions, means_off},
     };
     pub use crate::own_description::own_description;

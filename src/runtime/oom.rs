@@ -13,17 +13,13 @@ const ADJUSTMENT: &CStr = c"/proc/self/oom_score_adj";
 /// administrator has not chosen a protection. -1000 would leave a full container without a victim.
 pub fn avoid_oom_killer() {
     if fs::read(&*ADJUSTMENT.to_string_lossy()).is_ok_and(|value| !value.starts_with(b"-")) {
-        adjust(b"-900");
+        adjust_oom_score(b"-900");
     }
 }
 
-/// Makes this process and its future children the first victims, however much memory a node has.
-/// Needs no privileges, and is async-signal-safe.
-pub fn attract_oom_killer() {
-    adjust(b"1000");
-}
-
-fn adjust(value: &[u8]) {
+/// Sets the `oom_score_adj` of this process and its future children to a decimal number. Raising it
+/// needs no privileges. This is async-signal-safe.
+pub fn adjust_oom_score(value: &[u8]) {
     let file = open(ADJUSTMENT, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty());
     let _ = file.and_then(|file| nix::unistd::write(file, value));
 }

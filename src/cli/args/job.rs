@@ -14,6 +14,8 @@ use crate::output::warn;
 
 /// The options of `dfs-node` that `--node-option` passes on.
 const NODE_OPTIONS: [&str; 6] = ["http", "log", "log-file", "log-format", "rate", "replicas"];
+/// The default of `dfs-mount --cache`.
+const MOUNT_CACHE_BYTES: u64 = 256 << 20;
 
 /// Options that select the hosts and how to connect to them.
 #[derive(Args, Clone, Debug)]
@@ -164,6 +166,13 @@ impl Start {
     pub fn mount_arguments(&self) -> Vec<String> {
         let options = self.mount_options.iter().map(|list| format!("-o={list}"));
         options.chain(self.compress.then(|| "--compress".into())).collect()
+    }
+
+    /// The size of each mount's cache.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        let given = self.each_mount_option().map(split_option).filter(|(name, _)| name == "cache");
+        let size = given.last().and_then(|(_, size)| options::parse_size(size).ok());
+        size.unwrap_or(MOUNT_CACHE_BYTES)
     }
 
     /// Whether the mount options name a log file.

@@ -39,7 +39,7 @@ fn cap_to_machine(option: &str, bytes: u64, machine: Option<u64>, percent: u64) 
 }
 
 /// Memory available to this process: the smaller of physical memory and the cgroup limit.
-fn machine_memory() -> Option<u64> {
+pub fn machine_memory() -> Option<u64> {
     let read = |path: &Path| crate::text::read_lossy(path).ok();
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;

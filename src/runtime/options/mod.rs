@@ -8,7 +8,7 @@ pub(crate) mod log_file;
 #[cfg(feature = "programs")]
 pub(crate) mod log_level;
 pub(crate) mod logging;
-mod memory;
+pub(crate) mod memory;
 #[cfg(feature = "programs")]
 mod syslog;
 #[cfg(feature = "programs")]

@@ -310,6 +310,27 @@ fn down_checks_that_nothing_is_left() {
 }
 
 #[test]
+fn run_ranks_its_command_just_above_its_node_and_mount() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(1);
+    let score = |prefix: &str| -> i64 {
+        hosts.ok(0, &format!("{prefix} cat /proc/self/oom_score_adj")).trim().parse().unwrap()
+    };
+    let (own, total) = (score(""), dfs_runtime::internal::machine_memory().unwrap() as i64);
+    let above = |mebibytes: i64| (own + (mebibytes << 20) * 1000 / total).min(1000);
+
+    for (options, largest) in [
+        ("--memory 64MiB --no-mount", 64),
+        ("--memory 64MiB -o cache=512MiB", 512),
+        ("--memory 384MiB -o cache=32MiB", 384),
+    ] {
+        let found = score(&format!("dfs run {options} --hosts a /tmp/job --"));
+        let expected = above(largest)..=above(largest + 128) + 1;
+        assert!(expected.contains(&found), "{options}: {found} is not in {expected:?}");
+    }
+}
+
+#[test]
 fn run_mounts_locally_and_forwards_exit_code() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let hosts = Hosts::start(2);
@@ -318,8 +339,6 @@ fn run_mounts_locally_and_forwards_exit_code() {
         hosts.run(0, &format!("{run} sh -c 'ssh b touch /tmp/job/b; ls /tmp/job; exit 7'"));
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(7), &b"b\n"[..]), "{output:?}");
     hosts.assert_nothing_left();
-    let score = hosts.ok(0, &format!("{run} cat /proc/self/oom_score_adj"));
-    assert_eq!(score.trim(), "1000", "the OOM killer must prefer the command");
     // Signals are forwarded to the command, which chooses the exit code.
     for signal in ["TERM", "USR1"] {
         let script =

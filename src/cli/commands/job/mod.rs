@@ -13,6 +13,7 @@ pub mod helper;
 pub mod host_list;
 mod hosts;
 mod network;
+mod oom;
 pub mod parallel;
 mod protocol;
 pub mod run;

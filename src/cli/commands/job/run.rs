@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 use super::parallel::print_status;
-use super::{down, environment, save, up};
+use super::{down, environment, oom, save, up};
 use crate::args::job::Run;
 use crate::failure::{Failure, error_text};
 use crate::interrupt;
@@ -64,13 +64,18 @@ fn execute(options: &Run, directory: &Path) -> io::Result<ExitStatus> {
     let mut command = Command::new(&options.command[0]);
     environment::export(&mut command, directory)
         .ok_or_else(|| io::Error::other("the job's state directory is missing"))?;
+
     // Without root, the node and the mount cannot protect themselves.
-    let die_first = || {
-        dfs_runtime::internal::attract_oom_killer();
-        Ok(())
-    };
-    // SAFETY: the closure is async-signal-safe.
-    unsafe { command.pre_exec(die_first) };
+    if let Some(adjustment) = oom::command_adjustment(&options.up.start, directory) {
+        let adjustment = adjustment.to_string();
+        let die_first = move || {
+            dfs_runtime::internal::adjust_oom_score(adjustment.as_bytes());
+            Ok(())
+        };
+        // SAFETY: the closure is async-signal-safe.
+        unsafe { command.pre_exec(die_first) };
+    }
+
     let mut child = command.args(&options.command[1..]).spawn()?;
     let _forwarding = interrupt::forward_signals(child.id());
     child.wait()

@@ -37,8 +37,8 @@ pub const BASES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// File system types that no other machine writes to.
 const LOCAL_TYPES: [&str; 7] = ["btrfs", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs"];
 /// Process names of a job's node and mount.
-const NODE: &str = "dfs-node";
-const MOUNT: &str = "dfs-mount";
+pub const NODE: &str = "dfs-node";
+pub const MOUNT: &str = "dfs-mount";
 /// The files in the state directory. Cleanup removes only these names, and is never recursive.
 const RECORD: &str = "job";
 const SECRET: &str = "secret";
@@ -141,6 +141,13 @@ pub fn running_job_ids() -> impl Iterator<Item = String> {
         .filter(|&pid| shares_namespaces(pid) == Some(true))
         .filter_map(|pid| state_dir_of(pid, NODE).or_else(|| state_dir_of(pid, MOUNT)))
         .filter_map(|path| Some(parse_name(&path)?.1))
+}
+
+/// Returns the PIDs of the `program` processes of the job at `directory`.
+pub fn processes_of(directory: &Path, program: &str) -> Vec<u32> {
+    let wanted = job_id(directory);
+    let job_of = |pid| Some(parse_name(&state_dir_of(pid, program)?)?.1);
+    pids().filter(|&pid| job_of(pid).as_ref() == Some(&wanted)).collect()
 }
 
 /// If `pid` runs `program`, returns the directory of the secret file that it uses. Other
