@@ -5,6 +5,7 @@
 # Nothing may fail, and every file is read under each leader. So are forks, once there are any.
 # The status must note the old mount if it is unsafe, and a save of the old release must restore.
 # If the old release has --saves, two nodes save throughout, and the old ones run the new `dfs`.
+# Another cluster then loses power half way, once with a new founder and once with an old one.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
 # DFS_UPGRADE_NODES=12 takes so many nodes, not three. All but eight then give up the tree.
 # Usage: tests/rolling_upgrade.sh [OLD [NEW_PROGRAMS]]
@@ -52,8 +53,8 @@ within() {
     done
 }
 
-# start NAME PROGRAMS OPTIONS...: starts a node, and waits until it serves.
-start() {
+# launch NAME PROGRAMS OPTIONS...: starts a node.
+launch() {
     local name=$1 programs=$2 log
     log=$work/$name.log
     shift 2
@@ -64,7 +65,12 @@ start() {
     fi
     "$programs/dfs-node" --listen "$(address "$name")" --memory 256MiB "$@" >"$log" 2>&1 &
     node[$name]=$!
-    local end=$((SECONDS + 120))
+}
+
+# start NAME PROGRAMS OPTIONS...: starts a node, and waits until it serves.
+start() {
+    local name=$1 log=$work/$1.log end=$((SECONDS + 120))
+    launch "$@"
     until grep -q '^ready' "$log"; do
         ((SECONDS < end)) || fail "node $name is not ready: $(tail -3 "$log")"
         kill -0 "${node[$name]}" 2>/dev/null || { cat "$log"; fail "node $name has ended"; }
@@ -72,15 +78,27 @@ start() {
     done
 }
 
-# replace NAME PROGRAMS: ends a node as an operator would, and starts another release there.
-replace() {
+# restart NAME PROGRAMS: ends a node as an operator would, and starts another release there.
+restart() {
     local name=$1
     within "$new/dfs" --nodes "$nodes" can-stop "$(address "$name")" 2>>"$work/can-stop.log"
     kill "${node[$name]}"
     wait "${node[$name]}" || fail "node $name ended with an error: $(tail -3 "$work/$name.log")"
     start "$name" "$2" --join "$(others "$name")"
     echo "   $name is replaced, $(leader) leads"
-    check
+}
+
+replace() { restart "$@"; check; }
+
+# cut_power NAME...: kills all nodes, and starts them again, the named ones with the new release.
+cut_power() {
+    local name programs
+    { kill -KILL "${node[@]}" && wait "${node[@]}"; } 2>/dev/null || true
+    for name in "${names[@]}"; do
+        if [[ " $* " = *" $name "* ]]; then programs=$new; else programs=$old; fi
+        launch "$name" "$programs" --peers "$nodes"
+    done
+    within "$new/dfs" --nodes "$nodes" ls / >/dev/null
 }
 
 status() { "$new/dfs" --nodes "$nodes" --json status; }
@@ -100,6 +118,7 @@ if status["from_leader"]:
 }
 
 last_save() { status | sed -n 's/.*"last_save":"\([^"]*\)".*/\1/p'; }
+is_saved() { [[ $(status) = *'"unsaved_changes":false'* ]]; }
 is_saved_after() { [[ $(last_save) > $1 ]]; }
 await_save() { [[ -z $savers ]] || within is_saved_after "$(last_save)"; }
 
@@ -242,6 +261,20 @@ if [[ -n $savers ]]; then
         within "$new/dfs" --nodes "$nodes" ls / >/dev/null
         read_from_nodes /tree
         (($("$new/dfs" --nodes "$nodes" cat /lines | wc -l) == lines)) || fail "lines are missing"
+    done
+
+    echo "== the power fails half way through an upgrade"
+    # The first node founds each cluster. The disks of the savers have diverged, so keep one.
+    savers=b
+    cut_power
+    for upgraded in a b; do
+        restart "$upgraded" "$new"
+        echo "$upgraded" | "$new/dfs" --nodes "$nodes" put - /upgraded
+        within is_saved
+        cut_power "$upgraded"
+        [[ $("$new/dfs" --nodes "$nodes" cat /upgraded) = "$upgraded" ]] || fail "an old save"
+        [[ $(level) = "$old_level" ]] || fail "the restored cluster has level $(level)"
+        read_from_nodes /tree
     done
 fi
 

@@ -17,6 +17,9 @@ use crate::level::{Level, Since};
 use crate::limits;
 use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 
+/// How a status report begins to explain that listed nodes have yet to join.
+pub(crate) const STILL_FORMING: &str = "the cluster is still forming";
+
 /// Minimum memory budget of a node for the namespace.
 pub const NAMESPACE_BYTES_MIN: u64 = 64 << 20;
 
@@ -282,7 +285,7 @@ impl ClusterMap {
         if self.is_forming() {
             let missing =
                 self.awaited.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-            return Some(format!("the cluster is still forming and is waiting for {missing}"));
+            return Some(format!("{STILL_FORMING} and is waiting for {missing}"));
         }
         let storage_count = self.storage_nodes().count();
         let live_nodes =

@@ -251,7 +251,9 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
             )
         }),
         Code::HostRisk => host_risk::host_risk(report),
-        Code::Restoring => saves::restoring(findings.saves.0.as_ref()?),
+        Code::Restoring => {
+            saves::restoring(findings.saves.0.as_ref()?, report.why_degraded.as_deref())
+        }
         Code::RestoreFailed => saves::restore_failure(findings.saves.0.as_ref()?),
         Code::SaveLate => saves::shortfall(findings.saves.0.as_ref()?),
         Code::SaveFailed => saves::save_failure(findings.saves.0.as_ref()?),

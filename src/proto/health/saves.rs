@@ -1,11 +1,18 @@
 //! Health checks for automatic saves. At most one of them finds a problem.
 
+use crate::cluster::map::STILL_FORMING;
 use crate::wire::internal::saves::{SavesReport, TaskProgress};
 
-pub(super) fn restoring(saves: &SavesReport) -> Option<String> {
+pub(super) fn restoring(saves: &SavesReport, why_degraded: Option<&str>) -> Option<String> {
     let (saver, effect) = (saves.saver.as_ref()?, effect_of_restore(saves)?);
-    let is_failing = saves.is_away || error(saves).is_some();
-    (!is_failing).then(|| format!("{effect} while {saver} restores{}", progress(saves)))
+    if saves.is_away || error(saves).is_some() {
+        return None;
+    }
+
+    Some(match why_degraded.filter(|why| why.starts_with(STILL_FORMING)) {
+        Some(why) => format!("{effect}, and {saver} cannot restore yet: {why}"),
+        None => format!("{effect} while {saver} restores{}", progress(saves)),
+    })
 }
 
 pub(super) fn restore_failure(saves: &SavesReport) -> Option<String> {

@@ -53,7 +53,7 @@ impl Node {
                 .filter(|member| conflict.is_some() || !self.has_left_cleanly(member))
                 .map(|member| self.member_report(member, leader))
                 .collect(),
-            why_degraded: self.formation.explain(io.cluster).or_else(|| io.map.why_degraded()),
+            why_degraded: self.formation.explain(io.cluster).or_else(|| self.why_degraded()),
             applied: namespace.applied(),
             inodes: usage.inodes,
             sessions: namespace.sessions().len() as u64,
@@ -76,6 +76,17 @@ impl Node {
             }),
             findings: Since(findings),
         }
+    }
+
+    /// Explains a lack of nodes, and names one that the leader has had to refuse.
+    fn why_degraded(&self) -> Option<String> {
+        let lack = self.io.map.why_degraded()?;
+        Some(match self.leading.as_ref().and_then(|leader| leader.members.too_old.as_ref()) {
+            Some(node) => {
+                format!("{lack}; {node} cannot join because its release is too old, so upgrade it")
+            }
+            None => lack,
+        })
     }
 
     /// Whether the member left cleanly, and the cluster no longer needs its data, vote or capacity.

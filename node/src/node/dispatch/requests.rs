@@ -648,9 +648,11 @@ impl Node {
             Ok(_) if self.io.level_of(reply_to.link) < self.metadata.namespace.level() => {
                 tracing::warn!(%node, %address, "a node cannot join because its release is too \
                     old for this cluster; upgrade it");
+                leader.members.too_old = Some(address.clone());
                 self.fail(reply_to, Status::WrongVersion);
             }
             Ok(_) => {
+                leader.members.too_old.take_if(|old| old == address);
                 leader.members.on_proof_of_life(node);
                 tracing::info!(%node, %address, "a node joins the cluster");
                 self.propose_for(reply_to, Command::SetMember(member));

@@ -4,7 +4,7 @@
 //! - A new cluster has the files as they were at one moment, no earlier than the status last called
 //!   them saved, and it names their save. A clean stop loses nothing.
 //! - Saved data that the cluster has lost comes back.
-//! - Both hold for a full cluster too.
+//! - Both hold for a full cluster too, and in the middle of a rolling upgrade.
 //! - No write fails because of a save.
 //! - Saves go on while one listed saver has a working disk.
 //! - No disk loses its last copy of a file to pruning, unless a user has changed that file since.
@@ -25,12 +25,13 @@ use crate::run::panics::catch_panic;
 use operations::{OPERATIONS, Operator};
 pub use savers::{Savers, open_early};
 
-const DEFAULT_SEEDS: u64 = 32;
+const DEFAULT_SEEDS: u64 = 52;
 
 /// A disk misses all saves of the cluster that has restored a flawed one.
 #[test]
 fn a_flawed_save_is_pruned_two_restarts_later() {
-    Operator::new(7_004_049, false).run();
+    // With more operations to choose from, the seed would take another course.
+    Operator::new(7_004_049, false).run_with(&OPERATIONS[..19]);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use dfs_proto::cluster::map::{DATA_NODES_SINCE, Member, MemberState, NAMESPACE_B
 use dfs_proto::level::{Level, Since};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ChunkHash, Epoch, NodeId, Term};
+use dfs_proto::types::{Address, ChunkHash, Epoch, NodeId, Term};
 use dfs_proto::wire::message::{
     Checkpoint, MembershipInfo, MetadataDirective, MetadataReport, NodeRole, Request, ScrubStats,
 };
@@ -106,6 +106,8 @@ pub struct Members {
     slow: BTreeMap<NodeId, Time>,
     /// Joining nodes whose advertised address the leader is verifying by connecting to it.
     address_checks: BTreeSet<NodeId>,
+    /// The last node that could not join because of its release, until it has been upgraded.
+    pub too_old: Option<Address>,
     /// The live members that are designated data nodes.
     data_nodes: BTreeSet<NodeId>,
     /// Members whose namespace has diverged from the majority's, with the checkpoint that shows it.
@@ -594,8 +596,6 @@ impl Members {
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::types::Address;
-
     use super::*;
 
     #[test]

@@ -169,7 +169,9 @@ impl Saves {
         let is_founding = is_founding(namespace, founding);
         if namespace.level() < SAVES_SINCE {
             if is_founding && map.is_live(io.id) {
-                let raise = Raise { level: io.config.level, epoch: map.epoch };
+                // Any higher level could lock out a listed node. The restore's session is the
+                // cluster's first, and so raises it to what all members support.
+                let raise = Raise { level: SAVES_SINCE, epoch: map.epoch };
                 metadata.propose_task(io, LeaderTask::RaiseLevel, Command::Raise(Needs(raise)));
             }
             return;

@@ -1,6 +1,7 @@
 //! What happens to a cluster with savers, and what its operator may expect afterwards.
 
 mod retention;
+mod upgrades;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -37,7 +38,7 @@ const MEMORY: u64 = 8 << 20;
 /// Returns `None` if the operation does not apply to the cluster.
 type Operation = fn(&mut Operator) -> Option<()>;
 
-pub const OPERATIONS: [(&str, Operation); 19] = [
+pub const OPERATIONS: [(&str, Operation); 21] = [
     ("cut all power", Operator::cut_all_power),
     ("lose a disk with the power", Operator::lose_disk_with_power),
     ("mount the disks late", Operator::mount_late),
@@ -57,6 +58,8 @@ pub const OPERATIONS: [(&str, Operation); 19] = [
     ("pass over a save", Operator::pass_over_save),
     ("overtake a hung save", Operator::overtake_hung_save),
     ("shrink a disk", Operator::shrink_disk),
+    ("cut the power during an upgrade", Operator::cut_power_during_upgrade),
+    ("boot with a release without saves", Operator::boot_with_ancient_release),
 ];
 
 pub struct Operator {
@@ -123,13 +126,17 @@ impl Operator {
         Operator { site, random, history: vec![Files::new()], past: Vec::new() }
     }
 
-    pub fn run(mut self) -> Coverage {
+    pub fn run(self) -> Coverage {
+        self.run_with(&OPERATIONS)
+    }
+
+    pub fn run_with(mut self, operations: &[(&'static str, Operation)]) -> Coverage {
         self.boot();
         self.check_restore();
         self.change_files();
         let mut done = 0;
         while done < OPERATIONS_PER_SEED {
-            let (name, operation) = self.pick(&OPERATIONS);
+            let (name, operation) = self.pick(operations);
             self.site.log(format_args!("--- {name}"));
             if operation(&mut self).is_some() {
                 self.site.coverage.count("operations", name);
