@@ -14,6 +14,8 @@
 
 pub mod retention;
 pub mod tasks;
+#[cfg(test)]
+mod tests;
 
 use serde::{Deserialize, Serialize};
 
