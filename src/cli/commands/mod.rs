@@ -256,7 +256,7 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
                 partial: *partial,
                 check: *check,
                 compress: *compress,
-                ignores_inodes: false,
+                is_automatic: false,
             };
             let restored = save::restore::run(store, path.as_ref(), &options)?;
             print_either(json, || restored.json(), || restored.text())

@@ -135,11 +135,6 @@ pub fn move_all(client: &Client, from: InodeId, into: InodeId) -> Result<(), (St
     moved
 }
 
-/// Like [`move_all`], within a staging directory.
-pub fn move_staged(client: &Client, from: InodeId, into: InodeId) -> Result<(), Status> {
-    move_entries(client, from, into, &list(client, from)?).map_err(|(_, status)| status)
-}
-
 fn list(client: &Client, directory: InodeId) -> Result<Vec<DirectoryEntry>, Status> {
     ReadDir::new(client, directory).collect()
 }

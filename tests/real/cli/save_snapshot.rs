@@ -2,7 +2,7 @@
 //! are skipped.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -33,29 +33,29 @@ fn save_is_point_in_time() {
         fs::write(mount.path().join(format!("d{name}/random")), random_bytes(name, 99_000))
             .unwrap();
     }
+    let files = [0, 39].map(|name| mount.path().join(format!("d{name}/number")));
+    let files = files.map(|path| fs::File::create(path).unwrap());
+    // Numbers of a fixed width need no truncation, so every instant has one in both files.
+    let write = |number: u64| {
+        files.iter().for_each(|file| file.write_all_at(&number.to_le_bytes(), 0).unwrap());
+    };
+    write(0);
+
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for number in (0u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-                for name in [0, 39] {
-                    let path = mount.path().join(format!("d{name}/number"));
-                    fs::write(path, number.to_string()).unwrap();
-                }
-            }
-        });
+        scope.spawn(|| (1..).take_while(|_| !stop.load(Ordering::Relaxed)).for_each(write));
         let saved: Vec<_> = (0..3).map(|_| cluster.dfs(&["save", target])).collect();
         stop.store(true, Ordering::Relaxed);
         saved.into_iter().for_each(|saved| _ = saved.ok());
     });
+    drop(files);
+
     other.dfs_ok(&["restore", target]);
-    let number = |path: &str| {
-        let read = String::from_utf8(other.dfs_ok(&["cat", path])).unwrap();
-        read.parse::<u64>().ok()
-    };
-    // Either file may have been captured between truncation and write.
-    if let (Some(first), Some(last)) = (number("/d0/number"), number("/d39/number")) {
-        assert!(last <= first && first <= last + 1, "write order violated: {first}, {last}");
-    }
+    let number = |path: &str| u64::from_le_bytes(other.dfs_ok(&["cat", path]).try_into().unwrap());
+    let (first, last) = (number("/d0/number"), number("/d39/number"));
+    assert!(last > 0, "nothing was written during the saves");
+    assert!(last <= first && first <= last + 1, "write order violated: {first}, {last}");
+
     assert_eq!(cluster.dfs_json(&["snapshot"]), serde_json::json!([]));
     let second = cluster.dfs_json(&["save", target]);
     let third = cluster.dfs_json(&["save", target]);
@@ -366,5 +366,55 @@ fn an_emptied_snap_directory_comes_back() {
         (0..50).for_each(|name| fs::write(directory.join(name.to_string()), "").unwrap());
         fs::create_dir_all(directory.join(".snap/new")).unwrap();
         assert!(directory.join(".snap/new/d").is_dir());
+    }
+}
+
+#[test]
+fn restoring_elsewhere_exposes_no_private_files() {
+    require!(Fuse);
+    let (saves, cluster) = (TempDir::new(), Cluster::start(1));
+    let mount = Mount::new(&cluster);
+    let at = |path: &str| mount.path().join(path);
+    let set_mode = |path: &str, mode| {
+        fs::set_permissions(at(path), fs::Permissions::from_mode(mode)).unwrap();
+    };
+    let create = |directory: &str, mode, file: Option<&str>| {
+        fs::create_dir(at(directory)).unwrap();
+        set_mode(directory, mode);
+        if let Some(file) = file.map(|name| format!("{directory}/{name}")) {
+            fs::write(at(&file), "text").unwrap();
+            set_mode(&file, 0o644);
+        }
+    };
+    for directory in ["public", "private", "private/sub"] {
+        create(directory, 0o755, Some("file"));
+    }
+    cluster.dfs_ok(&["snapshot", "/private", "old"]);
+    set_mode("private", 0o700);
+    let (whole, part) = (saves.path().join("whole"), saves.path().join("part"));
+    cluster.dfs_ok(&["save", text(&whole)]);
+    cluster.dfs_ok(&["save", text(&part), "/private/sub"]);
+    create("used", 0o755, Some("other"));
+    create("used-private", 0o700, Some("other"));
+    create("empty", 0o755, None);
+    create("empty-private", 0o700, None);
+
+    let merged = [("", 0o755), ("/file", 0o600), ("/sub", 0o700), ("/.snap/old", 0o700)];
+    for (saves, source, target, modes) in [
+        (&whole, "/private", "used", &merged[..]),
+        (&whole, "/private", "used-private", &[("", 0o700), ("/file", 0o644)]),
+        (&whole, "/private", "empty", &[("", 0o700), ("/file", 0o644)]),
+        (&whole, "/public", "empty-private", &[("", 0o700)]),
+        (&whole, "/public", "copy", &[("", 0o755), ("/file", 0o644)]),
+        (&whole, "/private/sub/file", "file", &[("", 0o600)]),
+        (&whole, "/private/sub/file", "private/beside", &[("", 0o644)]),
+        (&whole, "/private/.snap/old/sub", "new/sub", &[("", 0o700)]),
+        (&part, "/private/sub", "part", &[("", 0o700)]),
+    ] {
+        cluster.dfs_ok(&["restore", text(saves), source, "--to", &format!("/{target}")]);
+        for (below, mode) in modes {
+            let found = fs::metadata(at(&format!("{target}{below}"))).unwrap().mode() & 0o777;
+            assert_eq!(found, *mode, "{target}{below} has mode {found:o}");
+        }
     }
 }

@@ -114,11 +114,10 @@ fn versions_of_a_directory_share_their_metadata_again() {
 }
 
 #[test]
-fn save_that_may_not_fit_again_warns() {
+fn full_cluster_with_versions_of_small_directories_fits_again() {
     require!(Fuse);
     let (saves, (cluster, _)) = (TempDir::new(), start("32MiB"));
     let mount = Mount::new(&cluster);
-    // These directories are too small for a restore to share their files.
     for round in 0..12 {
         for directory in (0..40).map(|name| mount.path().join(format!("base/{name}"))) {
             fs::create_dir_all(&directory).unwrap();
@@ -128,12 +127,38 @@ fn save_that_may_not_fit_again_warns() {
         }
         cluster.dfs_ok(&["fork", "/base", &format!("/{round}")]);
     }
-    let warns = || cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit");
-    assert!(!warns());
     let put =
         |seed| cluster.dfs_input(&["put", "-", &format!("/f{seed}")], &random_bytes(seed, 1 << 20));
     assert!((0..32).any(|seed| put(seed).code() != 0));
-    assert!(warns());
+
+    assert!(!cluster.dfs(&["save", text(saves.path())]).text().contains("may not fit"));
+    let (other, _) = start("32MiB");
+    other.dfs_ok(&["restore", text(saves.path())]);
+    assert_eq!(other.dfs_ok(&["cat", "/7/39/0"]), random_bytes(7, 900));
+}
+
+#[test]
+fn restore_needs_space_only_for_what_the_cluster_lacks() {
+    let (saves, (cluster, client)) = (TempDir::new(), start("64MiB"));
+    let length = client.space().unwrap().available as usize * 9 / 10;
+    let put = |seed| cluster.dfs_input(&["put", "-", "/p/file"], &random_bytes(seed, length)).ok();
+    let restore = |words: &[&str]| cluster.dfs(&[&["restore", text(saves.path())], words].concat());
+    cluster.dfs_ok(&["mkdir", "/p"]);
+    put(0);
+    cluster.dfs_ok(&["snapshot", "/p", "monday"]);
+    cluster.dfs_ok(&["save", text(saves.path())]);
+    cluster.dfs_ok(&["rm", "-r", "/p/.snap/monday"]);
+
+    restore(&["/p", "--to", "/old"]).ok();
+    restore(&["/p/.snap/monday"]).ok();
+    assert!(cluster.dfs_ok(&["cat", "/old/file"]) == random_bytes(0, length));
+
+    cluster.dfs_ok(&["rm", "-r", "/old", "/p"]);
+    wait_until(TIMEOUT, "the space", || client.space().unwrap().available > length as u64);
+    cluster.dfs_ok(&["mkdir", "/p"]);
+    put(1);
+    assert!(restore(&["/p", "--to", "/old"]).failed().contains("start more nodes"));
+    assert_eq!(cluster.dfs(&["ls", "/"]).text().lines().count(), 1);
 }
 
 /// The bytes that a first save, a second one and a restore read. Also returns the restored cluster.

@@ -3,6 +3,7 @@
 
 mod random_tree;
 mod seeded;
+mod sharing;
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;

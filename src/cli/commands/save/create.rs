@@ -160,7 +160,7 @@ impl Job<'_> {
         packs.load_all()?;
         let last = repository.last_save(&path.bytes())?;
         let mut writer = PackWriter::new(packs, disk, work.path.clone());
-        let (mut save, mut saved, distinct) =
+        let (mut save, mut saved, bound) =
             match self.walk(&mut writer, &work, snapshot, snapshots, last.as_ref()) {
                 Err(AttemptError::Other(failure)) if store.is_over() => {
                     let _ = writer.finish(); // The next save need not copy this data again.
@@ -222,7 +222,7 @@ impl Job<'_> {
             }
         }
         drop(work);
-        saved.warnings.extend(fit::warning(repository, &save, distinct, space, saving, &map));
+        saved.warnings.extend(fit::warning(repository, &save, bound, space, saving, &map));
         Ok(saved)
     }
 
@@ -276,7 +276,8 @@ impl Job<'_> {
             save.snapshots = saver
                 .save_snapshots(snapshots.snapshots, previous_snapshots.unwrap_or_default())?;
             save.emptied = saver.put_entries(&snapshots.emptied)?;
-            Ok((save, saver.report, saver.used_lists.totals))
+            saver.used_lists.add_top(&save.top);
+            Ok((save, saver.report, saver.used_lists.restore_bound()))
         })
     }
 }

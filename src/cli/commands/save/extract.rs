@@ -2,9 +2,8 @@
 //! the cluster had.
 //!
 //! The basic step changes a directory from one saved version into another, and touches only the
-//! entries that differ. A new directory starts empty, or as a fork of its [`Base`]. A directory
-//! with snapshots replays its history: it takes the contents of each snapshot in turn, and then its
-//! own. Bases and snapshots are kept in the `.snap` of the staging directory meanwhile.
+//! entries that differ. It first builds the images of the [`Plan`], which are kept in the `.snap`
+//! of the staging directory meanwhile. Then it builds the live tree from forks of them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem;
@@ -17,13 +16,15 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, Replicas};
 use dfs_proto::wire::namespace::{NewKind, Op, RemoveTree};
 
-use super::bases::Plan;
-use super::check::{child_path, read_list, snapshot_directory, snapshot_path};
+use super::check::{child_path, read_list};
 use super::data::DataWriter;
-use super::forks::{Base, Digest, Forks};
+use super::forks::{Digest, Forks};
 use super::format::{Entry, Kind, ObjectName};
+use super::image::{ImageId, Version, digests};
 use super::packs::Packs;
+use super::plan::Plan;
 use super::quotas::{self, PendingQuota};
+use super::schedule::Step;
 use crate::failure::Failure;
 use crate::output::progress::Progress;
 use crate::pipelined::{CtrlC, pipelined};
@@ -33,19 +34,6 @@ use crate::tree::{read, staging, write};
 
 /// The number of entries that are created together.
 const BATCH_ENTRIES: usize = 512;
-
-/// A saved entry. For a directory that stands for its base, only the base's entries count.
-#[derive(Clone)]
-struct Version {
-    entry: Rc<Entry>,
-    only: Option<Base>,
-}
-
-impl From<Entry> for Version {
-    fn from(entry: Entry) -> Self {
-        Version { entry: Rc::new(entry), only: None }
-    }
-}
 
 /// A directory entry in the cluster.
 #[derive(Clone)]
@@ -64,16 +52,23 @@ struct Update {
     new: Version,
 }
 
-/// The work that is left on one tree: the live one, a snapshot or a base.
+/// The directory that is taken through the images of a family.
+struct WorkingDirectory {
+    place: Place,
+    ino: InodeId,
+    version: Version,
+}
+
+/// The work that is left on the live tree, or on a batch of images.
 #[derive(Default)]
 struct Pass {
-    /// Only the live tree has hard links and snapshots.
+    /// Only the live tree has hard links.
     is_live: bool,
     updates: Vec<Update>,
     /// The next batch. Removals go first, because they free names.
     removals: Vec<Op>,
     creations: Vec<(Place, Version)>,
-    forks: Vec<(Place, Version, Base)>,
+    forks: Vec<(Place, Version, ImageId)>,
     /// These are set last, because they would affect the changes below them.
     metadata: Vec<PendingMetadata>,
     quotas: Vec<PendingQuota>,
@@ -107,10 +102,11 @@ pub struct Extractor<'a> {
     replicas: BTreeMap<InodeId, Replicas>,
     packs: Packs,
     forks: Forks,
-    /// The bases that have been built.
-    bases: HashMap<Base, (InodeId, Version)>,
-    /// The snapshots that are still to be built, by the path of their directory.
-    snapshots: BTreeMap<String, Vec<Entry>>,
+    plan: Plan,
+    /// The images that have been built.
+    images: HashMap<ImageId, InodeId>,
+    /// By family.
+    working: BTreeMap<usize, WorkingDirectory>,
     temporary_names: u64,
     pass: Pass,
     result: Extracted,
@@ -120,6 +116,10 @@ pub struct Extractor<'a> {
 
 fn malformed(display_path: &str, reason: &str) -> Failure {
     Failure::new(format!("{display_path}: invalid entry in the save ({reason})"))
+}
+
+fn cannot_share(status: Status) -> Failure {
+    Failure::status("cannot restore forks and snapshots", status)
 }
 
 impl Place {
@@ -144,6 +144,7 @@ impl<'a> Extractor<'a> {
         client: &'a Client,
         packs: Packs,
         forks: Forks,
+        plan: Plan,
         target: Target,
         progress: Progress,
     ) -> Self {
@@ -153,10 +154,11 @@ impl<'a> Extractor<'a> {
             replicas: BTreeMap::new(),
             packs,
             forks,
-            bases: HashMap::new(),
-            snapshots: BTreeMap::new(),
+            plan,
+            images: HashMap::new(),
+            working: BTreeMap::new(),
             temporary_names: 0,
-            pass: Pass { is_live: true, ..Pass::default() },
+            pass: Pass::default(),
             result: Extracted {
                 top: target.staging,
                 damaged: Vec::new(),
@@ -168,28 +170,74 @@ impl<'a> Extractor<'a> {
         }
     }
 
-    /// Adds the snapshots of the tree at `path`.
-    pub fn add_snapshots(&mut self, path: &str, snapshots: Vec<Entry>) {
-        for snapshot in snapshots {
-            self.snapshots.entry(snapshot_directory(path, &snapshot)).or_default().push(snapshot);
+    /// Builds the images, including those of the `snapshots`. This must come first.
+    pub fn build_images(&mut self, snapshots: Vec<Entry>) -> Result<(), Failure> {
+        for batch in mem::take(&mut self.plan.batches) {
+            self.prepare_images(&batch)?;
+            self.freeze_images(&batch)?;
+            self.remove_working(batch.iter().filter(|it| it.is_last).map(|it| it.family))?;
         }
+        // Without forks, the last image of a family may have no step.
+        self.remove_working(Vec::from_iter(self.working.keys().copied()))?;
+
+        for snapshot in snapshots {
+            let image = self.plan.image_of(&self.forks, &snapshot).expect("a planned snapshot");
+            self.result.snapshots.push((self.images[&image], snapshot));
+        }
+        self.pass.is_live = true;
+        Ok(())
+    }
+
+    /// Gives the working directories the contents of their next images.
+    fn prepare_images(&mut self, batch: &[Step]) -> Result<(), Failure> {
+        let mut created = Vec::new();
+        for step in batch {
+            let image = &self.plan.images[step.image];
+            let (path, new) = (image.path.clone(), image.version.clone());
+            if let Some(working) = self.working.get_mut(&step.family) {
+                let (ino, old) = (working.ino, mem::replace(&mut working.version, new.clone()));
+                self.enter(ino, path, old, new)?;
+            } else {
+                let place = Place { parent: self.target.staging, name: self.new_name(), path };
+                self.pass.creations.push((place.clone(), new.clone()));
+                created.push((step.family, place, new));
+            }
+        }
+        self.complete_pass()?;
+
+        for (family, place, version) in created {
+            let ino = self.look_up(&place)?;
+            self.working.insert(family, WorkingDirectory { place, ino, version });
+        }
+        Ok(())
+    }
+
+    fn freeze_images(&mut self, batch: &[Step]) -> Result<(), Failure> {
+        let open = Call::Op(Op::OpenSnapshots(Needs(self.target.staging)));
+        let snapshots = write::created(self.client.call(open)).map_err(cannot_share)?;
+
+        let mut calls = Vec::new();
+        for step in batch {
+            let source = self.working[&step.family].ino;
+            calls.push((step.image, 0, write::fork(source, snapshots, self.new_name())));
+        }
+        for (image, reply) in pipelined(self.client, CtrlC::Cancels, calls.into_iter()) {
+            let path = &self.plan.images[image].path;
+            self.images.insert(image, write::created(reply).map_err(cannot_create(path))?);
+        }
+        Ok(())
+    }
+
+    fn remove_working(&mut self, families: impl IntoIterator<Item = usize>) -> Result<(), Failure> {
+        let finished = families.into_iter().filter_map(|family| self.working.remove(&family));
+        self.pass.removals.extend(finished.map(|working| working.place.removal(Kind::Directory)));
+        self.remove()
     }
 
     /// Stages the contents of the saved directory at `path`.
-    pub fn extract_contents(mut self, path: &str, mut entry: Entry) -> Result<Extracted, Failure> {
-        let ino = self.target.staging;
-        if !self.snapshots.contains_key(path) {
-            self.pass.updates.push(Update { ino, path: path.into(), old: None, new: entry.into() });
-            return self.finish();
-        }
-        // The staging directory must stay private, so it cannot take the modes of the snapshots.
-        let place = self.temporary_place(path);
-        entry.quota = None;
-        self.place(place.clone(), None, entry.into())?;
-        self.complete_pass()?;
-        staging::move_staged(self.client, self.look_up(&place)?, ino)
-            .map_err(cannot_create(path))?;
-        self.pass.removals.push(place.removal(Kind::Directory));
+    pub fn extract_contents(mut self, path: &str, entry: Entry) -> Result<Extracted, Failure> {
+        let (ino, new) = (self.target.staging, self.whole(entry));
+        self.pass.updates.push(Update { ino, path: path.into(), old: None, new });
         self.finish()
     }
 
@@ -198,7 +246,7 @@ impl<'a> Extractor<'a> {
         for (path, entry) in entries {
             let place = Place::of(self.result.top, path, &entry)?;
             let is_directory = entry.kind == Kind::Directory;
-            self.place(place.clone(), None, entry.into())?;
+            self.place(place.clone(), entry)?;
             self.flush()?;
             if is_directory {
                 self.result.top = self.look_up(&place)?;
@@ -209,13 +257,6 @@ impl<'a> Extractor<'a> {
 
     fn finish(mut self) -> Result<Extracted, Failure> {
         self.complete_pass()?;
-        // These belong to other snapshots, or to directories that the saved tree lacks.
-        while let Some(path) = self.snapshots.keys().next().cloned() {
-            let place = self.temporary_place(&path);
-            self.replay_snapshots(&place, None)?;
-            self.pass.removals.push(place.removal(Kind::Directory));
-            self.flush()?;
-        }
         Ok(Extracted { damaged: self.builder.errors, ..self.result })
     }
 
@@ -235,115 +276,27 @@ impl<'a> Extractor<'a> {
         Ok(())
     }
 
-    /// Changes a directory from `old` to `new` in a pass of its own, and returns a snapshot of it.
-    fn capture(
-        &mut self,
-        place: Place,
-        old: Option<Version>,
-        new: Version,
-    ) -> Result<InodeId, Failure> {
-        self.remove()?;
-        let outer = mem::take(&mut self.pass);
-        self.place(place.clone(), old, new)?;
-        self.complete_pass()?;
-        self.pass = outer;
-        let Place { parent, name, path } = self.temporary_place(&place.path);
-        write::snapshot_into(self.client, self.look_up(&place)?, parent, name)
-            .map_err(cannot_create(&path))
-    }
-
-    /// Takes a directory through its snapshots. Returns the version that it is left with.
-    fn replay_snapshots(
-        &mut self,
-        place: &Place,
-        mut old: Option<Version>,
-    ) -> Result<Option<Version>, Failure> {
-        for snapshot in self.snapshots.remove(&place.path).unwrap_or_default() {
-            let place = Place { path: snapshot_path(&place.path, &snapshot), ..place.clone() };
-            let new = Version::from(snapshot.clone());
-            let ino = self.capture(place, old.replace(new.clone()), new)?;
-            self.result.snapshots.push((ino, snapshot));
-        }
-        Ok(old)
-    }
-
-    /// Queues the work that puts `new` where the cluster has `old`.
-    fn place(
-        &mut self,
-        place: Place,
-        mut old: Option<Version>,
-        new: Version,
-    ) -> Result<(), Failure> {
-        let is_directory = new.entry.kind == Kind::Directory;
-        if is_directory && self.pass.is_live {
-            old = self.replay_snapshots(&place, old)?;
-        }
-        let base = self.forks.base(&new.entry, self.pass.is_live).filter(|_| new.only.is_none());
-        if let Some(old) = old {
-            if is_directory && (base.is_none() || base == self.forks.base(&old.entry, false)) {
-                return self.enter(self.look_up(&place)?, place.path, old, new);
-            }
-            self.pass.removals.push(place.removal(old.entry.kind));
-        }
-        match base {
-            Some(base) => {
-                self.build_family([(base, place.path.clone(), new.entry.clone())])?;
-                self.pass.forks.push((place, new, base));
-            }
+    /// Queues the creation of an entry, as a fork if there is an image for it.
+    fn place(&mut self, place: Place, entry: Entry) -> Result<(), Failure> {
+        let image = match entry.kind {
+            Kind::Directory if self.pass.is_live => self.plan.base_of(&place.path, &entry),
+            Kind::Directory => self.plan.image_of(&self.forks, &entry),
+            _ => None,
+        };
+        let new = self.whole(entry);
+        match image.filter(|image| self.images.contains_key(image)) {
+            Some(image) => self.pass.forks.push((place, new, image)),
             None => self.pass.creations.push((place, new)),
         }
+
         if self.pass.creations.len() + self.pass.forks.len() >= BATCH_ENTRIES {
             self.flush()?;
         }
         Ok(())
     }
 
-    /// Builds the bases before any other files, because each needs a temporary copy.
-    pub fn build_bases(&mut self, plan: Plan) -> Result<(), Failure> {
-        plan.families.into_iter().try_for_each(|family| {
-            self.build_family(family.into_iter().map(|it| (it.base, it.path, it.entry.into())))
-        })
-    }
-
-    /// Takes a temporary directory through those of the bases that are still missing.
-    fn build_family(
-        &mut self,
-        members: impl IntoIterator<Item = (Base, String, Rc<Entry>)>,
-    ) -> Result<(), Failure> {
-        let place = self.temporary_place("");
-        let mut old = None;
-        for (base, path, entry) in members {
-            if !self.bases.contains_key(&base) {
-                let (place, new) =
-                    (Place { path, ..place.clone() }, Version { entry, only: Some(base) });
-                let ino = self.capture(place, old.replace(new.clone()), new.clone())?;
-                self.bases.insert(base, (ino, new));
-            }
-        }
-        if old.is_some() {
-            self.pass.removals.push(place.removal(Kind::Directory));
-        }
-        Ok(())
-    }
-
-    /// Whether the live tree has more here than a snapshot or a fork provides.
-    fn needs_visit(&self, path: &str, entry: &Entry) -> bool {
-        let has_snapshots = || {
-            let prefix = format!("{}/", path.trim_end_matches('/'));
-            let next = self.snapshots.range(prefix.clone()..).next();
-            self.snapshots.contains_key(path) || next.is_some_and(|(it, _)| it.starts_with(&prefix))
-        };
-        self.pass.is_live
-            && (self.forks.has_links(entry) || entry.kind == Kind::Directory && has_snapshots())
-    }
-
-    fn digests(&self, version: &Version) -> &[Digest] {
-        let all = self.forks.entries(&version.entry);
-        &all[..version.only.map_or(all.len(), |base| base.length)]
-    }
-
-    fn is_whole(&self, version: &Version) -> bool {
-        self.digests(version).len() == self.forks.entries(&version.entry).len()
+    fn whole(&self, entry: Entry) -> Version {
+        Version { items: self.forks.items(&entry), entry: Rc::new(entry) }
     }
 
     /// Starts changing an existing directory. Leaves it alone if possible, which keeps it shared.
@@ -358,11 +311,11 @@ impl<'a> Extractor<'a> {
         let (before, metadata) = (parse(&old.entry)?, parse(&new.entry)?);
         if before == metadata
             && (old.entry.quota, old.entry.replicas) == (new.entry.quota, new.entry.replicas)
-            && self.digests(&old) == self.digests(&new)
-            && !self.needs_visit(&path, &new.entry)
+            && old.items == new.items
         {
             return Ok(());
         }
+
         // New entries must not inherit an ACL, and may exceed a quota.
         let xattrs = before.xattrs.into_iter().map(|(name, _)| write::remove_xattr(ino, name));
         let calls: Vec<Call> =
@@ -378,6 +331,7 @@ impl<'a> Extractor<'a> {
                 new.entry.replicas.unwrap_or(self.target.replicas),
             )?;
         }
+
         self.pass.metadata.push(PendingMetadata { ino, display_path: path.clone(), metadata });
         self.queue(Update { ino, path, old: Some(old), new });
         Ok(())
@@ -392,58 +346,48 @@ impl<'a> Extractor<'a> {
     }
 
     fn update(&mut self, Update { ino, path, old, new }: Update) -> Result<(), Failure> {
-        let is_plain = old.is_none() && new.only.is_none();
-        let set = |version: Option<&Version>| -> HashSet<Digest> {
-            version.into_iter().flat_map(|version| self.digests(version)).copied().collect()
-        };
-        let (present, wanted) = (set(old.as_ref()), set(Some(&new).filter(|_| !is_plain)));
-        let mut changed_directories = BTreeMap::new();
-        // Versions of a large directory share most of their list objects.
-        let mut unchanged = HashSet::<ObjectName>::new();
-        if let Some(old) = &old
-            && self.is_whole(old)
-            && self.is_whole(&new)
-            && !self.needs_visit(&path, &new.entry)
-        {
-            let lists: HashSet<_> = old.entry.names.iter().collect();
-            unchanged.extend(new.entry.names.iter().filter(|list| lists.contains(list)));
-        }
-        let is_changed = |list: &&ObjectName| !unchanged.contains(*list);
-        for &list in old.iter().flat_map(|old| &old.entry.names).filter(is_changed) {
-            for entry in self.read_list(list, &path) {
-                let digest = self.forks.digest(&entry);
-                if present.contains(&digest) && !wanted.contains(&digest) {
-                    let place = Place::of(ino, child_path(&path, &entry), &entry)?;
-                    match entry.kind {
-                        Kind::Directory => {
-                            _ = changed_directories.insert(place.name, Version::from(entry))
-                        }
-                        kind => self.pass.removals.push(place.removal(kind)),
-                    }
+        let is_whole = new.items.len() == self.forks.items(&new.entry).len();
+        let locate = |entry: &Entry| Place::of(ino, child_path(&path, entry), entry);
+        if old.is_none() && is_whole {
+            for &list in &new.entry.names {
+                for entry in self.read_list(list, &path) {
+                    self.place(locate(&entry)?, entry)?;
                 }
             }
+            return Ok(());
         }
-        for &list in new.entry.names.iter().filter(is_changed) {
-            for entry in self.read_list(list, &path) {
-                let place = Place::of(ino, child_path(&path, &entry), &entry)?;
-                let new = Version::from(entry);
-                match (!is_plain).then(|| self.forks.digest(&new.entry)) {
-                    Some(digest) if !wanted.contains(&digest) => {}
-                    Some(digest) if present.contains(&digest) => {
-                        if self.needs_visit(&place.path, &new.entry) {
-                            self.place(place, Some(new.clone()), new)?;
-                        }
-                    }
-                    _ => {
-                        let old = changed_directories.remove(&place.name);
-                        self.place(place, old, new)?;
-                    }
+
+        let old = old.unwrap_or_else(|| self.whole(Entry::default()));
+        self.for_each_only_in(&old, &new, &path, |this, entry| {
+            this.pass.removals.push(locate(&entry)?.removal(entry.kind));
+            Ok(())
+        })?;
+        self.for_each_only_in(&new, &old, &path, |this, entry| this.place(locate(&entry)?, entry))
+    }
+
+    /// Visits the entries of `version` that `other` lacks.
+    fn for_each_only_in(
+        &mut self,
+        version: &Version,
+        other: &Version,
+        path: &str,
+        visit: impl Fn(&mut Self, Entry) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut wanted: HashSet<Digest> = &digests(&version.items) - &digests(&other.items);
+        // Versions of a large directory share most of their lists, which seldom have to be read.
+        let common: HashSet<_> = other.entry.names.iter().collect();
+        let mut lists = version.entry.names.clone();
+        lists.sort_by_key(|list| common.contains(list));
+
+        for list in lists {
+            if wanted.is_empty() {
+                break;
+            }
+            for entry in self.read_list(list, path) {
+                if wanted.remove(&self.forks.digest(&entry)) {
+                    visit(self, entry)?;
                 }
             }
-        }
-        for name in changed_directories.into_keys() {
-            let place = Place { parent: ino, name, path: String::new() };
-            self.pass.removals.push(place.removal(Kind::Directory));
         }
         Ok(())
     }
@@ -459,11 +403,10 @@ impl<'a> Extractor<'a> {
         read::look_up(self.client, place.parent, &place.name).map_err(cannot_create(&place.path))
     }
 
-    fn temporary_place(&mut self, path: &str) -> Place {
+    fn new_name(&mut self) -> Name {
         self.temporary_names += 1;
-        let parent = self.target.staging;
-        let name = format!("{}-{}-{}", staging::RESTORE, parent.0, self.temporary_names);
-        Place { parent, name: Name::new(name).expect("a valid name"), path: path.into() }
+        let name = format!("{}-{}", staging::RESTORE, self.temporary_names);
+        Name::new(name).expect("a valid name")
     }
 
     fn replicas_of(&self, directory: InodeId) -> Replicas {
@@ -471,15 +414,14 @@ impl<'a> Extractor<'a> {
     }
 
     fn remove(&mut self) -> Result<(), Failure> {
-        write::remove(self.client, mem::take(&mut self.pass.removals))
-            .map_err(|status| Failure::status("cannot restore forks and snapshots", status))
+        write::remove(self.client, mem::take(&mut self.pass.removals)).map_err(cannot_share)
     }
 
     /// Runs the current batch.
     fn flush(&mut self) -> Result<(), Failure> {
         self.remove()?;
-        let calls = mem::take(&mut self.pass.forks).into_iter().map(|(place, new, base)| {
-            let (source, old) = self.bases[&base].clone();
+        let calls = mem::take(&mut self.pass.forks).into_iter().map(|(place, new, image)| {
+            let (source, old) = (self.images[&image], self.plan.images[image].version.clone());
             ((place.path, old, new), 0, write::fork(source, place.parent, place.name))
         });
         let calls: Vec<_> = calls.collect();
@@ -490,6 +432,7 @@ impl<'a> Extractor<'a> {
                 Err(status) => return Err(cannot_create(&path)(status)),
             }
         }
+
         // A file always inherits its replica count from its parent directory, so the parent's count
         // is changed temporarily where it differs.
         let mut groups = BTreeMap::<Replicas, Vec<_>>::new();

@@ -5,11 +5,12 @@ use dfs_proto::cluster::capacity::overwrite_headroom;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::types::Replicas;
 
-use super::bases::Plan;
 use super::check::{self, Depth, Summary};
 use super::forks::Forks;
 use super::format::Manifest;
+use super::image::Forking;
 use super::incremental::ListTotals;
+use super::plan::Plan;
 use super::repository::Repository;
 use crate::output::format::size_text;
 
@@ -24,11 +25,11 @@ pub fn data_bytes(summary: &Summary, replicas: Replicas, map: &ClusterMap) -> u6
 
 /// Warns if a save may not fit into its own cluster, which had this `space` and this `saving` from
 /// compression. A restore cannot rebuild every kind of shared metadata, and a flawed save can have
-/// data that the cluster never held at the same time.
+/// data that the cluster never held at the same time. `bound` limits what a restore creates.
 pub fn warning(
     repository: &Repository,
     save: &Manifest,
-    distinct: ListTotals,
+    bound: ListTotals,
     space: Space,
     saving: u64,
     map: &ClusterMap,
@@ -48,20 +49,53 @@ pub fn warning(
             return Some(warn(size_text(bytes), size_text(space.capacity)));
         }
     }
+
     // Metadata usually has three replicas, and capacity is counted for two.
     let inode_bytes = |payload: u64| INODE_BYTES + payload * 3 / 2;
     let free = space.available.min(space.inodes_available.saturating_mul(INODE_BYTES));
-    // Planning a restore costs more than an incremental save, so try an upper bound first: each
-    // distinct entry is restored once as a live inode and once as a frozen one.
-    let paths = snapshots.entries.iter().chain([&save.top]).filter_map(|top| top.files);
-    let growth = paths.sum::<u64>().min(2 * distinct.entries).saturating_sub(space.inodes);
-    if growth <= free / inode_bytes(distinct.bytes / distinct.entries.max(1)) {
+    // Planning a restore costs more than an incremental save, so try the upper bound first.
+    tracing::debug!(inodes_max = bound.entries, "bounded the size of a restore");
+    let growth = bound.entries.saturating_sub(space.inodes);
+    if growth <= free / inode_bytes(bound.bytes / bound.entries.max(1)) {
         return None;
     }
+
     let forks = Forks::find(&mut packs, &save.top, &snapshots.entries);
-    let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots.entries).inodes;
+    let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots, Forking::BelowTop).inodes;
     let inode_bytes = inode_bytes(forks.repeated_payload());
     let inodes_max = space.inodes + free / inode_bytes;
     let fits = inodes <= inodes_max + overwrite_headroom(space.capacity) / inode_bytes;
     (!fits).then(|| warn(format!("{inodes} inodes"), inodes_max.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::save::disk::Disk;
+    use crate::commands::save::format::{Entry, Kind};
+    use crate::commands::save::packs::{PackWriter, Packs};
+    use crate::commands::save::repository::{WorkDir, now};
+
+    #[test]
+    fn warns_only_if_the_planned_inodes_exceed_the_room() {
+        let (temp, disk) = (tempfile::tempdir().unwrap(), Disk::new(|_| Ok(())));
+        let repository = Repository::prepare(&temp.path().join("saves"), &disk).unwrap();
+        let work = WorkDir::create(&repository, &disk).unwrap();
+        let mut writer =
+            PackWriter::new(Packs::new(repository.packs_path()), disk, work.path.clone());
+        let file = |name: u32| Entry::default().with_name(name.to_string().as_bytes());
+        let list = String::from_iter((0..999).map(|name| file(name).to_json_line()));
+        let mut save = Manifest::new(now(), "cluster".into(), b"", Entry::default());
+        save.top.kind = Kind::Directory;
+        save.top.names = vec![writer.put(list.as_bytes()).unwrap()];
+        save.packs = writer.finish().unwrap();
+
+        let in_full_cluster = |inodes| {
+            let bound = ListTotals { entries: 2000, bytes: 0 };
+            let space = Space { inodes, ..Space::default() };
+            warning(&repository, &save, bound, space, 0, &ClusterMap::default())
+        };
+        assert_eq!(in_full_cluster(1000), None);
+        assert!(in_full_cluster(999).unwrap().contains("it needs 1000 inodes"));
+    }
 }

@@ -200,17 +200,51 @@ impl ListTotals {
 /// The distinct list objects of the new save. Forks and snapshots share most of theirs.
 #[derive(Default)]
 pub struct UsedLists {
-    names: HashSet<ObjectName>,
-    pub totals: ListTotals,
+    totals: HashMap<ObjectName, ListTotals>,
+    /// The lists of each distinct directory.
+    directories: HashSet<Box<[ObjectName]>>,
+    /// Whether any directory occurs twice.
+    has_repeats: bool,
+    /// The number of snapshots and other entries outside the lists.
+    tops: u64,
 }
 
 impl UsedLists {
     /// Adds a list. The save must have taken care of every object that is reachable from it.
     pub fn insert(&mut self, list: ObjectName, totals: ListTotals) {
-        if self.names.insert(list) {
-            self.totals.entries += totals.entries;
-            self.totals.bytes += totals.bytes;
+        self.totals.insert(list, totals);
+    }
+
+    /// Counts a directory that consists of these lists.
+    pub fn add_directory(&mut self, lists: &[ObjectName]) {
+        if !lists.is_empty() {
+            self.has_repeats |= !self.directories.insert(lists.into());
         }
+    }
+
+    pub fn add_top(&mut self, top: &Entry) {
+        self.tops += 1;
+        self.add_directory(&top.names);
+    }
+
+    /// An upper bound on what a restore creates, with one entry for each inode. Directories that
+    /// have a list in common need not share its inodes, so it counts for each of them.
+    pub fn restore_bound(&self) -> ListTotals {
+        // What occurs at several paths can be restored both live and frozen.
+        let lists = self.directories.iter().flat_map(|lists| lists.iter());
+        let mut seen = HashSet::new();
+        let shares_lists = lists.clone().any(|list| !seen.insert(list));
+        let copies = if self.has_repeats || shares_lists { 2 } else { 1 };
+        // A snapshot takes an image, a fork of it and a `.snap`.
+        let mut bound = ListTotals { entries: 3 * self.tops, bytes: 0 };
+
+        for list in lists {
+            let totals = self.totals.get(list).copied().unwrap_or_default();
+            // The further inode is the base from which a live directory is forked.
+            bound.entries += copies * (totals.entries + 1);
+            bound.bytes += copies * totals.bytes;
+        }
+        bound
     }
 
     /// Marks every object reachable from `lists` as used by the new save. Returns false if any is
@@ -224,7 +258,7 @@ impl UsedLists {
         let mut pending = lists.to_vec();
         let mut visited = HashMap::new();
         while let Some(list) = pending.pop() {
-            if self.names.contains(&list) || visited.contains_key(&list) {
+            if self.totals.contains_key(&list) || visited.contains_key(&list) {
                 continue;
             }
             on_list()?;
@@ -236,14 +270,13 @@ impl UsedLists {
                     return Ok(false);
                 }
                 totals.add_entry(&line.data);
+                self.add_directory(&line.names);
                 pending.extend(line.names);
             }
             writer.mark_used(list);
             visited.insert(list, totals);
         }
-        for (list, totals) in visited {
-            self.insert(list, totals);
-        }
+        self.totals.extend(visited);
         Ok(true)
     }
 }

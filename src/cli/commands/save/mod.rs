@@ -7,7 +7,6 @@
 //! short script.
 
 mod attempt;
-mod bases;
 mod check;
 #[cfg(test)]
 mod crash_test;
@@ -21,10 +20,13 @@ mod forks;
 pub mod format;
 mod heal;
 pub mod history;
+mod image;
 mod incremental;
 mod known_lists;
 mod packs;
 mod pins;
+mod plan;
+mod privacy;
 mod prune;
 mod quotas;
 pub mod report;
@@ -33,6 +35,7 @@ pub mod request;
 pub mod restore;
 pub mod rules;
 mod safeguards;
+mod schedule;
 mod scrub;
 mod selection;
 mod snapshot;

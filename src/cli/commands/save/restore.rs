@@ -19,12 +19,14 @@ use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 
-use super::bases::Plan;
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor, Target};
 use super::forks::Forks;
 use super::format::{Entry, Kind, Manifest};
+use super::image::Forking;
 use super::packs::Packs;
+use super::plan::Plan;
+use super::privacy::{self, Access, Guard};
 use super::quotas::PendingQuota;
 use super::report::Restored;
 use super::repository::{Repository, is_save_name};
@@ -59,9 +61,8 @@ pub struct Options<'a> {
     pub check: bool,
     /// Whether the client compresses the data.
     pub compress: bool,
-    /// Try even if there seem to be too few inodes. Their number is only estimated, and a cluster
-    /// of the same size may well have held them.
-    pub ignores_inodes: bool,
+    /// Whether a saver runs this, and repeats it until it succeeds.
+    pub is_automatic: bool,
 }
 
 /// Maximum number of alternative saves to suggest.
@@ -82,6 +83,11 @@ enum Destination {
 }
 
 impl Destination {
+    /// Whether the saved directory's entries arrive without the directory itself.
+    fn is_merge(&self) -> bool {
+        matches!(self, Destination::Into { takes_metadata: false, .. })
+    }
+
     /// The directory at which a snapshot's path starts. An existing destination gets its own
     /// snapshots directly, because a `.snap` cannot be moved.
     fn top_for(&self, snapshot: &Entry, staged: InodeId) -> InodeId {
@@ -130,13 +136,15 @@ fn restore(
         let whole = Selection::whole_snapshots(&mut packs, save, &relative).map_err(malformed)?;
         selection = whole.unwrap_or(selection);
     }
-    let source = selection.names.iter().fold(root, |path, name| path.join(name)).absolute();
+
+    let source = selection.names.iter().fold(root.clone(), |path, name| path.join(name)).absolute();
     let path = choose_path(store, source, &selection.entry, options.to)?;
-    let Selection { names: relative, entry: saved_entry, mut snapshots, is_only_snapshots } =
+    let Selection { names: relative, entry: mut saved_entry, mut snapshots, is_only_snapshots } =
         selection;
     if is_only_snapshots && !options.check {
         drop_existing_snapshots(store, &path, &mut snapshots.entries)?;
     }
+
     let mut check =
         |depth: Depth| check::check(&mut packs, &saved_entry, &snapshots, path.display(), depth);
     let mut summary = check(Depth::Existence);
@@ -156,6 +164,7 @@ fn restore(
     if options.check {
         return check_result(name, &wanted, summary);
     }
+
     recover_killed_restore(store)?;
     let mut destination = inspect_destination(store, &path, &saved_entry, &mut packs)?;
     if let Destination::Into { takes_metadata, .. } = &mut destination {
@@ -169,26 +178,54 @@ fn restore(
     if !summary.damaged.is_empty() && !options.partial {
         return Err(damaged_error(&name, &summary.damaged, &missing));
     }
+
+    let mut is_exposed = false;
+    if options.to.is_some() {
+        let old = saved_guards(store, &mut packs, save, &root, &relative)?;
+        if let Some(private) = lost_guard(store, old, &path, &saved_entry, &destination)? {
+            is_exposed = true;
+            privacy::restrict(&mut saved_entry);
+            notes.push(format!(
+                "{}: only the owner can access what was restored, because {} was private",
+                path.display(),
+                private.display()
+            ));
+        }
+    }
+    let restricts_entries = is_exposed && destination.is_merge();
+    if restricts_entries {
+        let is_of_top = |it: &&mut Entry| it.snapshot_of().is_ok_and(|names| names.is_empty());
+        snapshots.entries.iter_mut().filter(is_of_top).for_each(privacy::restrict);
+    }
+
     let mut outermost = parents.iter().map(|(_, entry)| entry).chain([&saved_entry]);
-    let mut forks = Forks::find(&mut packs, &saved_entry, &snapshots.entries);
+    let forks = Forks::find(&mut packs, &saved_entry, &snapshots.entries);
+    if let Some(reason) = forks.damage.clone().filter(|_| summary.damaged.is_empty()) {
+        return Err(malformed(reason));
+    }
     if summary.has_policy || outermost.any(Entry::has_policy) || !snapshots.entries.is_empty() {
         wait_for_policy_support(store)?;
     }
     // Forks, and the extra space for a restore, come with a new cluster's final protocol level.
-    if forks.has_bases()
+    if forks.has_repeats()
         || !snapshots.emptied.is_empty()
         || summary.stored > store.space()?.available / 2
     {
         let _ = wait_for_policy_support(store);
     }
-    if store.map()?.level.0 < FORKS_SINCE {
-        forks.forget_bases();
-    }
+
+    let forking = match destination {
+        _ if store.map()?.level.0 < FORKS_SINCE => Forking::None,
+        Destination::New => Forking::All,
+        Destination::Into { .. } => Forking::BelowTop,
+    };
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
-    let plan = Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots.entries);
+    let plan = Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots, forking);
     let inodes = plan.inodes;
+    tracing::debug!(inodes, images = plan.images.len(), "planned the sharing");
     let stored = fit::data_bytes(&summary, replicas, &store.map()?);
     check_space(store, save, stored, inodes, options)?;
+
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
     let ino = create_staging_dir(client)?;
@@ -197,9 +234,8 @@ fn restore(
     }
     let target = Target { staging: ino, nearest, replicas };
     let progress = Progress::on_terminal(Some(summary.bytes.max(summary.stored)));
-    let mut extractor = Extractor::new(client, packs, forks, target, progress);
-    extractor.add_snapshots(path.display(), snapshots.entries);
-    let staged = extractor.build_bases(plan).and_then(|()| match destination {
+    let mut extractor = Extractor::new(client, packs, forks, plan, target, progress);
+    let staged = extractor.build_images(snapshots.entries).and_then(|()| match destination {
         // Missing ancestors are staged too, so that they are never visible with looser permissions
         // than they were saved with.
         Destination::New => {
@@ -212,6 +248,7 @@ fn restore(
         }
         Destination::Into { .. } => extractor.extract_contents(path.display(), saved_entry.clone()),
     });
+
     let restored = staged.and_then(|mut extracted| {
         if !extracted.damaged.is_empty() || !summary.damaged.is_empty() {
             // Mark the damaged packs, or this save would supersede the intact ones before it.
@@ -219,6 +256,9 @@ fn restore(
         }
         if !extracted.damaged.is_empty() && !options.partial {
             return Err(damaged_error(&name, &extracted.damaged, &[]));
+        }
+        if restricts_entries {
+            privacy::restrict_entries(store, ino).map_err(cannot_create(path.display()))?;
         }
         attach_snapshots(client, &mut extracted, &destination, &path)?;
         for entry in &snapshots.emptied {
@@ -238,6 +278,7 @@ fn restore(
         publish(store, ino, path, &saved_entry, &destination, options.target, ancestry)?;
         Ok(extracted.damaged)
     });
+
     match restored {
         Ok(damaged) => {
             match destination {
@@ -299,6 +340,52 @@ fn choose_path(
         Some(name) if is_directory && entry.kind != Kind::Directory => to.join(name).absolute(),
         _ => to.absolute(),
     })
+}
+
+/// The directories down to and including the saved entry at `relative`. The save lacks those above
+/// its `root`, so the cluster's stand in for them.
+fn saved_guards(
+    store: &Store,
+    packs: &mut Packs,
+    save: &Manifest,
+    root: &TreePath,
+    relative: &[Name],
+) -> Result<Vec<Guard>, Failure> {
+    let failed = |status| Failure::status(root.display(), status);
+    let mut guards = privacy::guards_above(store, root).map_err(failed)?;
+
+    for length in 0..=relative.len() {
+        let names = &relative[..length];
+        if let Some(found) = Selection::find(packs, save, names).map_err(Failure::new)? {
+            let path = found.names.iter().fold(root.clone(), |path, name| path.join(name));
+            if found.entry.kind == Kind::Directory {
+                guards.push(Guard { path: path.absolute(), access: Access::saved(&found.entry) });
+            }
+        }
+    }
+    Ok(guards)
+}
+
+/// A private directory whose protection a restore to `path` would lose.
+fn lost_guard(
+    store: &Store,
+    mut old: Vec<Guard>,
+    path: &TreePath,
+    saved_entry: &Entry,
+    destination: &Destination,
+) -> Result<Option<TreePath>, Failure> {
+    let failed = |status| Failure::status(path.display(), status);
+    let mut new = privacy::guards_above(store, path).map_err(failed)?;
+
+    let keeps_own_mode = saved_entry.kind == Kind::Directory && !destination.is_merge();
+    if keeps_own_mode {
+        new.extend(old.pop());
+    }
+    if let Destination::Into { directory, takes_metadata } = destination {
+        let guard = Guard { path: path.clone(), access: Access::current(directory) };
+        if *takes_metadata { old.push(guard) } else { new.push(guard) }
+    }
+    Ok(privacy::lost_guard(old, &new))
 }
 
 /// Leaves out the snapshots that the directory has already. Fails if it has all of them.
@@ -536,20 +623,27 @@ fn check_space(
     inodes: u64,
     options: &Options,
 ) -> Result<(), Failure> {
-    let Space { capacity, available, inodes_available, .. } = store.space()?;
+    let Space { capacity, used, available, inodes_available, .. } = store.space()?;
+    // Chunks that the cluster has take no more space, and the save may have any of them. A saver
+    // does not count on that, because each of its attempts would fill the cluster.
+    let room = if options.is_automatic { available } else { available + used };
     // An empty cluster lets a restore exceed the usual limits, as writers may have done.
     let (bytes_max, inodes_max) = match store.entries(ROOT).is_ok_and(|root| root.is_empty()) {
         true => (capacity + capacity / 8, inodes_available.saturating_mul(2)),
-        false => (available, inodes_available),
+        false => (room, inodes_available),
     };
+
     // Records and rounding can take as much space as the data itself.
     let compresses =
         options.compress || save.compressed && stored + inodes * fit::INODE_BYTES > available / 2;
     store.client().set_compression(compresses);
+
     let smallest = if compresses { stored / compression::RATIO_MAX as u64 } else { stored };
     let (needed, free) = (size_text(stored), size_text(available));
-    if smallest <= bytes_max && (options.ignores_inodes || inodes <= inodes_max) {
-        if compresses && stored > available {
+    // The free inodes are only estimated, and a cluster of the same size may well have held more.
+    let has_inodes = options.is_automatic || inodes <= inodes_max;
+    if smallest <= bytes_max && has_inodes {
+        if compresses && stored > room {
             let warning = format!("the save fits only if its {needed} compress to {free}");
             output::warn(warning);
         }
@@ -739,7 +833,7 @@ mod tests {
                 partial: false,
                 check: false,
                 compress: false,
-                ignores_inodes: false,
+                is_automatic: false,
             };
             let (name, _, notes) =
                 choose_save(&repository, cluster, path.map(parse).as_ref(), &options).unwrap();

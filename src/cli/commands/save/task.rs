@@ -118,7 +118,7 @@ fn restore(store: &Store, directory: &Path, order: &Order) -> Result<Newest, Fai
         partial: false,
         check: false,
         compress: save.compressed,
-        ignores_inodes: true,
+        is_automatic: true,
     };
     match restore::run(store, None, &options) {
         Ok(_) => Ok(newest),

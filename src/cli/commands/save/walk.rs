@@ -317,6 +317,7 @@ impl<'a> Saver<'a> {
 
     /// Stores entries that belong to no directory.
     pub fn put_entries(&mut self, entries: &[Entry]) -> Result<Vec<ObjectName>, AttemptError> {
+        entries.iter().for_each(|entry| self.used_lists.add_top(entry));
         let lists = entries.chunks(SNAPSHOTS_PER_LIST);
         let lists = lists.map(|list| String::from_iter(list.iter().map(Entry::to_json_line)));
         lists.map(|list| Ok(self.writer.put(list.as_bytes())?)).collect()
@@ -481,6 +482,7 @@ impl<'a> Saver<'a> {
         list.bytes += item.entry.bytes.or(item.entry.size).unwrap_or(0);
         list.lines.extend_from_slice(item.entry.to_json_line().as_bytes());
         list.totals.add_entry(&item.entry.data);
+        self.used_lists.add_directory(&item.entry.names);
         if self.known_lists.is_some() {
             list.signature.add_saved(&name, &item.entry, &self.writer.packs);
         }
