@@ -36,6 +36,7 @@ fn only_the_newest_level_can_be_unreleased() {
 #[test]
 fn every_release_has_its_records() {
     let exists = |path: String| root().join(path).exists();
+    let api = document("tests/compat/api.rs");
     let notes = document("node/upgrading.md") + &document("node/older-releases.md");
 
     let mut findings = Vec::new();
@@ -45,6 +46,7 @@ fn every_release_has_its_records() {
             ("log entries", is_frozen("logs") || is_frozen("entries")),
             ("messages", is_frozen("bodies") || is_frozen("messages")),
             ("save", exists(format!("tests/saves/{level}"))),
+            ("Rust API", api.contains(&format!("\ninclude!(\"api/{commit}.rs.in\");"))),
             ("upgrade notes", notes.contains(&format!("\n## {version} "))),
         ] {
             if !is_present {
