@@ -38,6 +38,11 @@ pub fn identify_callers(fs: &mut Fs, caller: fn(&Context) -> Option<Caller>) {
     fs.set_identify(Identify { caller, controls_quotas: |_| false });
 }
 
+/// Ends the current wait of a killed program's request.
+pub fn abandon(fs: &mut Fs, now: Time, token: u64) {
+    fs.abandon(now, token);
+}
+
 /// Applies the `nocache` option.
 pub fn disable_kernel_caches(fs: &mut Fs) {
     fs.kernel_cache.disable();

@@ -138,8 +138,8 @@ fn advice(status: Status) -> Option<&'static str> {
         Status::QuotaExceeded => "`dfs quota` shows its limits and usage",
         Status::Busy => "try again",
         Status::SilentWriter => {
-            "bring that mount's machine back; if the mount was killed, its unflushed data is lost, \
-             and you can retry once another client has accessed its files, or after ten minutes"
+            "bring that mount's machine back, or find it with `dfs sessions` and give up its \
+             unsynced data with `dfs evict`"
         }
         Status::WrongCluster => "check --nodes: the addresses belong to different clusters",
         Status::WrongVersion => "install the same dfs version on all machines",

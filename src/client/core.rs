@@ -41,6 +41,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::internal::patience::WAIT_NOTICE;
 use dfs_proto::wire::internal::{Freshness, PROGRESS_NOTICE};
 use dfs_proto::wire::message::{Failure, Notice, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
@@ -53,7 +54,7 @@ use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::{Config, TABLE_SHARE};
 use crate::environment::SessionKind;
-use crate::ids::{InvalidationId, Token};
+use crate::ids::{CallId, InvalidationId, Token};
 use crate::interface::{Call, Counters, Event, LossScope, Output, Reply};
 use crate::io::{Io, Phase, Timer, Waiter};
 use crate::jobs::{Job, JobResult};
@@ -175,6 +176,21 @@ impl Core {
             self.on_timer(timer);
             self.pump();
         }
+
+        if self.cluster.io.check_waits() {
+            self.time_out(self.calls.select(|_| true));
+        }
+    }
+
+    /// Fails these application calls as if their deadlines had passed.
+    fn time_out(&mut self, calls: BTreeSet<CallId>) {
+        for id in self.cluster.requests.serving_only(&calls) {
+            if let Some(completed) = self.cluster.requests.time_out(&mut self.cluster.io, id) {
+                self.on_completed(completed, false);
+            }
+        }
+        self.calls.time_out(&mut self.cluster, calls);
+        self.pump();
     }
 
     /// The time at which [`Core::on_deadline`] must be called next.
@@ -472,6 +488,9 @@ impl Core {
                 Notice::Map(map) => self.install_map(map),
                 Notice::Recall { number: PROGRESS_NOTICE, .. } => {
                     self.calls.data.on_recall_progress(&mut self.cluster)
+                }
+                Notice::Recall { number: WAIT_NOTICE, .. } => {
+                    self.calls.on_wait_notice(&mut self.cluster)
                 }
                 Notice::Recall { term, number, items } => {
                     io.counters.recalls += 1;
@@ -816,6 +835,24 @@ pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: By
     core.set_time(now);
     core.calls.submit_merge(&mut core.cluster, Token(token), call, twin);
     core.pump();
+}
+
+/// Stops waiting for the calls with this token. As after any timeout, a change may or may not take
+/// effect. A call whose work is shared with others continues, so the caller should repeat this.
+pub fn time_out(core: &mut Core, now: Time, token: u64) {
+    core.set_time(now);
+    core.time_out(core.calls.select(|other| other == Token(token)));
+}
+
+/// Shortens all waits, so that an outage does not delay an unmount or a machine's shutdown.
+pub fn begin_exit(core: &mut Core, now: Time) {
+    core.set_time(now);
+    core.cluster.io.begin_exit();
+}
+
+/// For how long the leader has not replied.
+pub fn outage(core: &Core) -> Duration {
+    core.cluster.io.leader_silence()
 }
 
 /// Whether the session's lease is valid. If not, delegations may have ended without a recall.

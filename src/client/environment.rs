@@ -28,6 +28,10 @@ pub struct Environment {
     /// Whether queries leave out what unresponsive sessions have buffered, instead of revoking
     /// their delegations. Only for clients without a cache.
     pub inspects: bool,
+    /// Whether a lookup leaves out what a silent session has buffered for the inode that it finds.
+    /// The kernel locks the directory during a lookup, so waiting there would block its other
+    /// users. It asks for the attributes again before it uses them.
+    pub rechecks_lookups: bool,
     /// Whether reads and copies count for the access time. Mounts use `note_read` instead.
     pub counts_reads: bool,
     /// For how long this client may be silent before it loses locks and buffered writes to others.

@@ -24,6 +24,7 @@ use crate::ids::{CallId, RequestId, TransferId};
 use crate::interface::{Counters, Output};
 use crate::jobs::Jobs;
 use crate::shortage::Shortage;
+use crate::wait_state::WaitState;
 
 /// The state of the client's connection to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +107,7 @@ pub(crate) struct Io {
     pub(crate) random: Random,
     pub(crate) counters: Counters,
     pub(crate) jobs: Jobs,
+    pub(crate) patience: WaitState,
     pub(crate) shortage: Shortage,
     waiters: IdMap<Ticket, Waiter>,
     timers: IdMap<Timer, Time>,
@@ -133,6 +135,7 @@ impl Io {
             random,
             counters: Counters::default(),
             jobs: Jobs::default(),
+            patience: WaitState::default(),
             shortage: Shortage::default(),
             waiters: IdMap::default(),
             timers: IdMap::default(),
@@ -227,6 +230,7 @@ impl Io {
     /// because their handlers recheck their own deadlines.
     pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.links.on_pause(pause);
+        self.patience.on_pause(pause);
         let locks = self.timers.select(|timer, _| matches!(timer, Timer::Lock(_)));
         for (timer, at) in locks.map(|(timer, at)| (*timer, *at)).collect::<Vec<_>>() {
             self.arm(at + pause, timer);
@@ -320,7 +324,7 @@ impl Io {
         &mut self,
         tickets: impl Iterator<Item = &'a Ticket>,
     ) -> Time {
-        let timeout = self.config.op_timeout;
+        let timeout = self.brief_timeout();
         let deadlines = tickets.filter_map(|ticket| self.links.postpone(*ticket, timeout));
         deadlines.max().unwrap_or(Time(0))
     }

@@ -21,10 +21,12 @@ mod jobs;
 mod locks;
 mod lru;
 mod metadata;
+mod patience;
 mod requests;
 mod shortage;
 mod succession;
 mod unflushed;
+mod wait_state;
 mod writeback;
 
 #[doc(inline)]
@@ -75,9 +77,10 @@ pub mod internal {
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::calls::write::stream_queue::{StreamPiece, WriteStream};
     pub use crate::core::{
-        acquisitions, data_lifetime, evictions, has_lease, holds_write_delegation,
-        inspect_attributes, note_invalidation_progress, note_read, on_paged_read, progress_count,
-        request_write_if_unshared, submit_merge, submit_with_next, surviving_data,
+        acquisitions, begin_exit, data_lifetime, evictions, has_lease, holds_write_delegation,
+        inspect_attributes, note_invalidation_progress, note_read, on_paged_read, outage,
+        progress_count, request_write_if_unshared, submit_merge, submit_with_next, surviving_data,
+        time_out,
     };
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;

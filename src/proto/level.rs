@@ -120,7 +120,10 @@ impl Level {
     ///   Sessions journal extended attributes and the extension of files, and apply default ACLs.
     ///   The leader reports a backlog to the senders of inline data, and serves extended
     ///   attributes in bulk.
-    /// - 29: not released yet.
+    /// - 29: silent sessions get a grace period, others are asked to wait for them, and operators
+    ///   can evict them. The log records who has staged a file. A fragmented slot refuses changes
+    ///   until it is compacted, and `fallocate` may stop within a slot. Cached totals include a
+    ///   summary of what the modes allow their owners.
     pub const OWN: Level = Level(29);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

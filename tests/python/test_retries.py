@@ -158,7 +158,8 @@ def test_eviction_ends_staged_files_but_not_streams(cluster: dfs.LocalCluster) -
     with Script(code) as script:
         script.paused()
         with stopped(script):
-            wait_until(lambda: not sessions())
+            for session in sessions():
+                command("evict", session["client"])
             wait_until(lambda: json.loads(command("df", "--json"))["inodes"] == 2)
         assert script.finish() == f"{errno.ESTALE} ['/stream']"
 

@@ -10,10 +10,8 @@ use crate::cluster::{Cluster, MOUNTS, NODES};
 use crate::monitor::{Run, Window};
 use crate::network::Host;
 
-/// Duration range of a partition between a mount and a node, in milliseconds. It must be shorter
-/// than the 4 s lease. A mount that is cut off from the leader cannot renew its lease through
-/// another node, and may lose unsynced data if the lease expires.
-const MOUNT_PARTITION_MS: Range<u64> = 200..3_000;
+/// How long a mount, or the whole network, is away.
+const OUTAGE_SECONDS: [u64; 3] = [5, 15, 60];
 /// Duration range of other faults, in milliseconds. The maximum exceeds the lease, the election
 /// timeout and the failure detection timeout.
 const FAULT_MS: Range<u64> = 200..8_000;
@@ -25,13 +23,14 @@ const PAUSE_MS: Range<u64> = 300..2_000;
 
 /// Faults are drawn like cards from a shuffled deck. This lists each kind and its number of cards.
 /// "stop" is a suspension, and "cut" is a network partition.
-const DECK: [(&str, usize); 7] = [
+const DECK: [(&str, usize); 8] = [
     ("kill", 3),
     ("stop", 2),
     ("cut", 2),
     ("cut one way", 2),
     ("cut from some", 2),
     ("loss", 1),
+    ("outage", 2),
     ("slow or stalled", 2),
 ];
 
@@ -101,6 +100,7 @@ impl Faults {
             "kill" => self.kill(run, cluster),
             "stop" => self.stop(run, cluster),
             "loss" => self.lose_packets(run, cluster),
+            "outage" => self.outage(run, cluster),
             NONE => {}
             "slow or stalled" => self.slow(run, cluster),
             cut => self.partition(run, cluster, cut),
@@ -142,7 +142,7 @@ impl Faults {
             .map(|node| (format!("node {node}"), &cluster.machines[node].host))
             .chain((0..MOUNTS).map(|mount| (format!("mount {mount}"), cluster.mount_host(mount))))
             .collect();
-        let mut duration = self.between(FAULT_MS);
+        let duration = self.between(FAULT_MS);
         if kind == "cut from some" {
             let is_mount = |(name, _): &(String, &Host)| name.starts_with("mount");
             if self.random.chance(1, 3) {
@@ -153,9 +153,6 @@ impl Faults {
                 let one = peers.swap_remove(self.random.below(peers.len() as u64) as usize);
                 peers.retain(|_| self.random.chance(1, 2));
                 peers.push(one);
-            }
-            if peers.iter().any(is_mount) {
-                duration = self.between(MOUNT_PARTITION_MS);
             }
         }
         let names = peers.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");
@@ -170,6 +167,38 @@ impl Faults {
         let peers: Vec<&Host> = peers.iter().map(|(_, host)| *host).collect();
         drop_packets(cluster, victim, &peers, dropped, 100);
         pause(run, duration);
+        cluster.network.heal();
+    }
+
+    /// Stops a mount, or cuts off its machine, or cuts off all machines from one another.
+    fn outage(&mut self, run: &Run, cluster: &mut Cluster) {
+        let seconds = OUTAGE_SECONDS[self.random.below(OUTAGE_SECONDS.len() as u64) as usize];
+        let duration = Duration::from_secs(seconds);
+        let mount = self.random.below(MOUNTS as u64) as usize;
+        run.begin_outage(duration);
+
+        match self.random.below(3) {
+            0 => {
+                run.log(&format!("mount {mount} is stopped for {duration:?}"));
+                cluster.mounts[mount].signal(libc::SIGSTOP);
+            }
+            1 => {
+                run.log(&format!("mount {mount} is cut off for {duration:?}"));
+                let host = cluster.mount_host(mount);
+                (0..NODES)
+                    .for_each(|node| drop_packets(cluster, node, &[host], Dropped::Both, 100));
+            }
+            _ => {
+                run.log(&format!("the whole network is down for {duration:?}"));
+                let hosts = &cluster.network.hosts;
+                for host in hosts {
+                    host.drop_packets(&Vec::from_iter(hosts.iter().filter(|it| *it != host)), 100);
+                }
+            }
+        }
+
+        pause(run, duration);
+        cluster.mounts[mount].signal(libc::SIGCONT);
         cluster.network.heal();
     }
 

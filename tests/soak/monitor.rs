@@ -46,6 +46,8 @@ pub struct Run {
     failures: Mutex<Vec<String>>,
     watched: Mutex<Vec<Watched>>,
     samples: Mutex<Vec<Sample>>,
+    /// The periods in which calls are expected to wait.
+    outages: Mutex<Vec<std::ops::Range<u64>>>,
     /// How often each program and check has run.
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
@@ -58,6 +60,7 @@ impl Run {
             failures: Mutex::default(),
             watched: Mutex::default(),
             samples: Mutex::default(),
+            outages: Mutex::default(),
             counts: Mutex::default(),
         })
     }
@@ -65,6 +68,20 @@ impl Run {
     /// Nanoseconds since the start of the run, comparable across workers.
     pub fn now(&self) -> u64 {
         self.started.elapsed().as_nanos() as u64
+    }
+
+    pub fn begin_outage(&self, duration: Duration) {
+        let outage = self.now()..self.now() + duration.as_nanos() as u64;
+        self.outages.lock().expect("the lock is not poisoned").push(outage);
+    }
+
+    /// The time since `started`, apart from outages.
+    fn age(&self, started: u64) -> Duration {
+        let now = self.now();
+        let outages = self.outages.lock().expect("the lock is not poisoned");
+        let overlaps =
+            outages.iter().map(|it| it.end.min(now).saturating_sub(it.start.max(started)));
+        Duration::from_nanos(now.saturating_sub(started).saturating_sub(overlaps.sum()))
     }
 
     pub fn is_over(&self) -> bool {
@@ -137,11 +154,8 @@ impl Run {
 
     /// Describes the calls and programs that are overdue.
     pub fn hung(&self) -> Vec<String> {
-        let now = self.now();
         let watched = self.watched.lock().expect("the lock is not poisoned");
-        let age = |watched: &Watched| {
-            Duration::from_nanos(now.saturating_sub(watched.since.load(Ordering::Relaxed)))
-        };
+        let age = |watched: &Watched| self.age(watched.since.load(Ordering::Relaxed));
         watched
             .iter()
             .filter(|one| age(one) > one.limit)
@@ -182,7 +196,7 @@ impl Calls {
         let ended = self.run.now();
         self.since.store(IDLE, Ordering::Relaxed);
         self.samples.push(Sample { started, ended, what });
-        let took = Duration::from_nanos(ended - started);
+        let took = self.run.age(started);
         if took > limits::OP_TIMEOUT + SLACK {
             self.run.fail(format!("{}: {what} took {took:?}", self.worker_name));
         }

@@ -36,6 +36,11 @@ impl Mount {
         Self::in_namespaces(CloneFlags::empty(), arguments)
     }
 
+    /// A mount with the shortest timeouts, for tests of what happens after them.
+    pub fn impatient(cluster: &Cluster) -> Self {
+        Self::with(&["--nodes", &cluster.addresses(), "-o", "op_timeout=10s,revoke_after=4s"])
+    }
+
     /// Like [`Mount::with`], in a PID namespace from which the daemon cannot see its users.
     pub fn blind(arguments: &[&str]) -> Self {
         Self::in_namespaces(CloneFlags::CLONE_NEWPID, arguments)

@@ -11,6 +11,7 @@
 //!   data.
 //! - The `ledger` lets another process take over the mount; see `handover`.
 
+mod abandon;
 mod call_owner;
 mod evictions;
 mod failed_writes;
@@ -146,7 +147,10 @@ impl Fs {
     /// Creates the file system and starts connecting to the cluster.
     pub fn new(config: dfs_client::Config, options: Options, now: Time, seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let core = dfs_client::Core::new(config.clone(), now, random.next());
+        let mut core = dfs_client::Core::new(config.clone(), now, random.next());
+        let environment =
+            Environment { rechecks_lookups: options.relaxed.is_zero(), ..Default::default() };
+        set_environment(&mut core, environment.clone());
         let mut kernel_cache = KernelCache::new(options.relaxed);
         kernel_cache.set_timeout(config.op_timeout);
         if config.sabotage == Some(dfs_client::InjectedBug::AttributesOvertake) {
@@ -183,7 +187,7 @@ impl Fs {
             retryable_calls: IdMap::default(),
             calls_to_retry: Vec::new(),
             job_bytes_min: None,
-            environment: Environment::default(),
+            environment,
             max_replicas: None,
             recorder: None,
             is_handing_over: false,
@@ -191,7 +195,8 @@ impl Fs {
     }
 
     /// Tells this session's client, and those of later sessions, where they run.
-    pub(crate) fn set_environment(&mut self, environment: Environment) {
+    pub(crate) fn set_environment(&mut self, mut environment: Environment) {
+        environment.rechecks_lookups = self.environment.rechecks_lookups;
         set_environment(&mut self.core, environment.clone());
         self.environment = environment;
     }

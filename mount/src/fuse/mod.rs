@@ -21,6 +21,7 @@ pub(crate) mod handshake;
 pub(crate) mod ledger_file;
 #[expect(unsafe_code, reason = "reads fuser's raw request buffer")]
 pub mod lock_request;
+pub(crate) mod long_waits;
 pub mod metrics;
 pub(crate) mod mount_points;
 pub(crate) mod node_ids;

@@ -6,7 +6,7 @@
 //!
 //! The cost is head-of-line blocking, since all requests share one queue. If more than 64 threads
 //! write 1 MiB concurrently, other requests wait behind those writes. With an unresponsive cluster,
-//! the wait takes up to 10 s per additional 64 MiB or 2,048 requests.
+//! they wait until it responds or those writes time out.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 

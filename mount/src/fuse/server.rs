@@ -113,6 +113,22 @@ pub struct Server {
     cluster_lost: Sender<Status>,
 }
 
+/// A request that a thread waits for.
+pub(super) struct Waiting {
+    pub token: u64,
+    /// 0 if the thread is outside the mount's PID namespace.
+    pub thread: u32,
+    pub age: Duration,
+    pub is_statfs: bool,
+}
+
+/// Why a request stops waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    Killed,
+    Operator,
+}
+
 /// An in-flight kernel request.
 struct InFlightRequest {
     reply_object: PendingReply,
@@ -122,6 +138,8 @@ struct InFlightRequest {
     received: Time,
     /// Whether this is a blocking lock request, whose thread is polled for signals.
     is_watched: bool,
+    thread: u32,
+    is_killed: bool,
 }
 
 impl Server {
@@ -161,6 +179,26 @@ impl Server {
 
     pub(crate) fn has_requests(&self) -> bool {
         !self.requests.is_empty()
+    }
+
+    pub(super) fn waiting_requests(&self, now: Time) -> Vec<Waiting> {
+        let describe = |(&token, request): (&u64, &InFlightRequest)| Waiting {
+            token,
+            thread: request.thread,
+            age: now.since(request.received),
+            is_statfs: matches!(request.reply_object, PendingReply::Space(_)),
+        };
+        self.requests.iter().map(describe).collect()
+    }
+
+    /// See [`Fs::abandon`].
+    pub(super) fn abandon(&mut self, now: Time, token: u64, cause: Cause) {
+        let Some(request) = self.requests.get_mut(&token) else { return };
+        tracing::debug!(token, request.kind, request.thread, ?cause, "a request stops waiting");
+
+        request.is_killed = cause == Cause::Killed;
+        self.check_suspend(now);
+        self.fs.abandon(now, token);
     }
 
     /// Whether a successor could take over without any loss, except for locks.
@@ -218,9 +256,13 @@ impl Server {
         }
     }
 
-    fn on_reply(&mut self, token: u64, reply: Reply, policy: CachePolicy) {
-        let InFlightRequest { reply_object, permit, kind, received, is_watched } =
+    fn on_reply(&mut self, token: u64, mut reply: Reply, policy: CachePolicy) {
+        let InFlightRequest { reply_object, permit, kind, received, is_watched, is_killed, .. } =
             self.requests.remove(&token).expect("every request gets exactly one reply");
+        // After any other error from a lookup, Linux detaches the mounts below that name.
+        if is_killed && matches!(reply, Reply::Error(Status::TimedOut)) {
+            reply = Reply::Error(Status::Interrupted);
+        }
         self.watch.iter().filter(|_| is_watched).for_each(|watch| watch.remove(token));
         let failure = if let Reply::Error(status) = reply { Some(status) } else { None };
         self.tallies.entry(kind).or_default().add(clock::now().since(received), failure);
@@ -364,8 +406,15 @@ impl Machine for Server {
                     .iter()
                     .filter(|_| is_watched)
                     .for_each(|watch| watch.add(token, context.pid));
-                let running =
-                    InFlightRequest { reply_object, permit, kind, received: now, is_watched };
+                let running = InFlightRequest {
+                    reply_object,
+                    permit,
+                    kind,
+                    received: now,
+                    is_watched,
+                    thread: context.pid,
+                    is_killed: false,
+                };
                 self.requests.insert(token, running);
                 self.fs.on_request(now, token, context, request);
                 self.exempt_waiting();

@@ -182,15 +182,15 @@ fn signal_state(
     if deliverable != 0 { SignalState::Interrupted } else { SignalState::Waiting { pending } }
 }
 
-fn line<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+pub(super) fn line<'a>(status: &'a str, name: &str) -> Option<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
 }
 
-fn signals(status: &str, name: &str) -> Option<u64> {
+pub(super) fn signals(status: &str, name: &str) -> Option<u64> {
     u64::from_str_radix(line(status, name)?, 16).ok()
 }
 
-fn number(status: &str, name: &str) -> Option<u32> {
+pub(super) fn number(status: &str, name: &str) -> Option<u32> {
     line(status, name)?.parse().ok()
 }
 

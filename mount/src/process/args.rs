@@ -50,10 +50,10 @@ struct RawArgs {
     #[arg(short = 'o', value_name = "OPT,...")]
     options: Vec<String>,
     /// Fail an operation that makes no progress for this long
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
     op_timeout: Duration,
     /// If this mount stops responding, make other machines wait this long before they take its
-    /// locks and discard its buffered writes, from 4s to 10m [default: 4s]
+    /// locks and discard its buffered writes, from 4s to 10m [default: 90s]
     #[arg(long, value_name = "TIME", value_parser = parse_revoke_after)]
     revoke_after: Option<Duration>,
     /// Where new data is stored: local keeps one replica on this machine while its node has room,
@@ -648,7 +648,7 @@ mod tests {
         assert_ne!(long.options.flags & libc::MS_NOATIME, 0);
         let default = parsed("dfs-mount dfs /mnt").unwrap();
         assert_eq!(default.cluster, Cluster::Nodes(Vec::new()));
-        assert_eq!((default.op_timeout, default.cache), (Duration::from_secs(10), 256 << 20));
+        assert_eq!((default.op_timeout, default.cache), (Duration::from_secs(120), 256 << 20));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dfs_proto::types::{ChunkHash, ClusterId};
+use dfs_proto::wire::internal::patience::brief_timeout;
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
@@ -156,7 +157,7 @@ impl Attachment<'_> {
         let mut lock_patience = break_after.map(timeout);
         let mut patience = timeout(*wait);
         let mut long_patience =
-            timeout(*wait.max(&(*op_timeout + break_after.unwrap_or_default())));
+            timeout(*wait.max(&(brief_timeout(*op_timeout) + break_after.unwrap_or_default())));
         let mut delay = RETRY_DELAY_MIN;
         let mut prepared = None;
         let mut last_reason = String::new();

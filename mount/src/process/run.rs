@@ -25,6 +25,7 @@ use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, ROOT};
+use dfs_proto::wire::internal::patience::brief_timeout;
 use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{Op, Query, SetAttributes};
 use dfs_runtime::clock;
@@ -44,6 +45,7 @@ use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::Context;
 use crate::fs::translate::{HasPrivilege, Identify, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
 use crate::fuse::cluster_attribute;
+use crate::fuse::long_waits;
 use crate::fuse::remote::Remote;
 use crate::fuse::server::{CallResult, Input, Server};
 use crate::fuse::signal_watch::SignalWatch;
@@ -134,7 +136,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
     dfs_runtime::internal::avoid_oom_killer();
     if let Some(socket) = &extra.guard {
         start_logging(&Args { foreground: true, ..args.clone() })?;
-        return guard::run_service(socket, &args.point, args.op_timeout)
+        return guard::run_service(socket, &args.point, brief_timeout(args.op_timeout))
             .map_err(|error| format!("cannot guard {}: {error}", args.point.display()));
     }
     mounting::check_device()?;
@@ -301,7 +303,7 @@ fn run(
         lifetime_record: FlushRecord::for_lifetime(),
         signals,
         report,
-        op_timeout: args.op_timeout,
+        op_timeout: brief_timeout(args.op_timeout),
         wait: args.wait,
     };
     let done = match process.serve(args, extra, &nodes, &remote, secret.clone(), announce) {
@@ -314,6 +316,7 @@ fn run(
         Ok(Ending::Unmount) => Ok(()),
         Err(message) => Err(message),
     };
+    remote.run(|server, now| server.fs.begin_exit(now));
     match (done, process.shut_down(&remote)) {
         (Err(message), Err(cleanup_error)) => Err(format!("{message}; {cleanup_error}")),
         (done, ended) => done.and(ended),
@@ -399,6 +402,7 @@ fn new_fs(
         compresses: extra.compress,
         cluster_has_saves: false,
         inspects: false,
+        rechecks_lookups: false,
         kind: dfs_client::internal::SessionKind::System,
         counts_reads: false,
         revoke_after: extra.revoke_after,
@@ -450,7 +454,11 @@ fn start_server(
     server
         .send_blocking(Input::SignalWatch(SignalWatch::start(interrupt).map_err(failed)?))
         .map_err(|status| status.text().to_string())?;
-    Ok((Remote { server, closures }, thread))
+
+    let remote = Remote { server, closures };
+    long_waits::watch(remote.clone(), brief_timeout(args.op_timeout), systemd::is_shutting_down)
+        .map_err(failed)?;
+    Ok((remote, thread))
 }
 
 /// The resources of a running mount that need an orderly shutdown.
@@ -608,6 +616,7 @@ impl MountProcess {
                     continue;
                 }
                 recv(self.signals) -> signal => {
+                    remote.run(|server, now| server.fs.begin_exit(now));
                     if let Some(shared) = shared.as_ref().filter(|it| it.has_guard_service()) {
                         tracing::info!(?signal, "received a signal; flushing for the guard");
                         return Ok(Ending::LeftToGuard(shared.prepare_exit(mount, session)));

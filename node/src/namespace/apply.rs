@@ -209,8 +209,8 @@ impl Namespace {
                 self.link(*ino, to, 0, now)
                     .inspect(|_| self.revoke_directory_delegations(&[*parent]))
             }
-            Op::StageFile(Needs(new)) => self.stage_file(new, now),
-            Op::StageTree(_) => self.stage_tree(now),
+            Op::StageFile(Needs(new)) => self.stage_file(session, new, now),
+            Op::StageTree(_) => self.stage_tree(session, now),
             Op::Publish(Needs(file)) => self
                 .publish(file, now)
                 .inspect(|_| self.revoke_directory_delegations(&[file.parent])),

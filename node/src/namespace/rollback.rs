@@ -13,7 +13,7 @@ use dfs_proto::cluster::placement::PlacementTable;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, SessionId, Timestamp};
-use dfs_proto::wire::namespace::OpReply;
+use dfs_proto::wire::namespace::{Op, OpReply};
 
 use super::command::{Command, LogEntry};
 use super::state::{Header, Namespace};
@@ -42,6 +42,8 @@ enum OldHeader {
         last_access_update: u64,
         save_snapshots: BTreeSet<(SessionId, InodeId)>,
         partly_freed: BTreeSet<InodeId>,
+        /// Only the entries that the command may remove.
+        staged: Vec<(InodeId, SessionId)>,
     },
     Whole(Box<Header>),
 }
@@ -71,9 +73,19 @@ impl OldHeader {
                 last_access_update: header.last_access_update.0,
                 save_snapshots: header.save_snapshots.0.clone(),
                 partly_freed: header.partly_freed.0.clone(),
+                staged: Self::staged_entries(header, command),
             },
             _ => OldHeader::Whole(Box::new(header.clone())),
         }
+    }
+
+    fn staged_entries(header: &Header, command: &Command) -> Vec<(InodeId, SessionId)> {
+        let inos = match command {
+            Command::Request { op: Op::Publish(file), .. } => std::slice::from_ref(&file.0.ino),
+            Command::Reap { inos } => inos,
+            _ => &[],
+        };
+        inos.iter().filter_map(|ino| Some((*ino, *header.staged.0.get(ino)?))).collect()
     }
 }
 
@@ -159,6 +171,7 @@ impl Namespace {
                 last_access_update,
                 save_snapshots,
                 partly_freed,
+                staged,
             } => {
                 let header = &mut self.header;
                 (header.applied, header.time) = (applied, time);
@@ -167,6 +180,8 @@ impl Namespace {
                 (header.last_change.0, header.save_snapshots.0) = (last_change, save_snapshots);
                 header.last_access_update.0 = last_access_update;
                 header.partly_freed.0 = partly_freed;
+                header.staged.0.extend(staged);
+                header.staged.0.retain(|ino, _| self.store.inode(*ino).is_some());
                 self.access_updates.truncate(last_access_update);
             }
             OldHeader::Whole(header) => {

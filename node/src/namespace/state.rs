@@ -91,6 +91,8 @@ pub(super) struct Header {
     pub(super) last_access_update: Since<27, u64>,
     /// See [`Namespace::is_partly_freed`].
     pub(super) partly_freed: Since<27, BTreeSet<InodeId>>,
+    /// See [`Namespace::staged_by`].
+    pub(super) staged: Since<29, BTreeMap<InodeId, SessionId>>,
 }
 
 impl Header {

@@ -12,6 +12,7 @@ use dfs_proto::internal::MachineKey;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
+use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId, Term, Timestamp};
 use dfs_proto::wire::message::{ClusterActivity, Request};
@@ -154,7 +155,13 @@ impl Node {
                     self.on_session_link(session, link, 0);
                 }
             }
-            LinkEvent::Down { link, .. } => {
+            LinkEvent::Down { link, reason, .. } => {
+                if reason == Status::Disconnected
+                    && let Some(session) = self.io.session_using(link)
+                    && self.metadata.namespace.session(session).is_some()
+                {
+                    self.io.absent_clients.on_hang_up(self.io.now, session);
+                }
                 self.io.on_incoming_down(link);
                 if self.io.leader_link == Some(link)
                     && let Some(group) = &mut self.metadata.group

@@ -25,12 +25,14 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::activity::{ClientActivity, Operation};
 use dfs_proto::wire::fsck::Upload;
+use dfs_proto::wire::internal::patience::{PATIENCE_SINCE, WAIT_NOTICE};
 use dfs_proto::wire::internal::{PROGRESS_NOTICE, RECALL_PROGRESS_SINCE};
 use dfs_proto::wire::message::{
     Body, Failure, HeldReplica, LEADER_ANNOUNCED_SINCE, Notice, RaftKind, RaftMessage, Request,
     Response,
 };
 
+use super::absent_clients::AbsentClients;
 use super::activity::{Activity, failure_of, inline_bytes_of_response};
 use super::config::{InjectedBug, Linger, NodeConfig};
 
@@ -180,6 +182,8 @@ struct SessionLink {
     newest_request: u64,
     /// Number of open control links. While any is open, a delayed request may still arrive.
     links: usize,
+    /// See [`Io::ask_to_wait`].
+    next_wait_notice: Time,
 }
 
 /// The context shared by a node's components.
@@ -202,6 +206,7 @@ pub(crate) struct Io {
     pub has_unrecorded_replicas: bool,
     pub linger: Linger,
     pub activity: Activity,
+    pub absent_clients: AbsentClients,
     links: Peers,
     /// Why each unanswered request was sent.
     purposes: BTreeMap<Ticket, Purpose>,
@@ -239,6 +244,7 @@ impl Io {
             has_unrecorded_replicas: false,
             linger: Linger::default(),
             activity: Activity::new(now),
+            absent_clients: AbsentClients::default(),
             links,
             purposes: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -289,6 +295,7 @@ impl Io {
         }
         self.incoming.clear();
         self.session_links.clear();
+        self.absent_clients = AbsentClients::default();
         self.links.restart(self.id.0);
         self.links.set_cluster(self.cluster);
         self.purposes.clear();
@@ -466,8 +473,12 @@ impl Io {
 
     /// The level of the link that carries the session's notices, or the first if there is none.
     pub fn session_level(&self, session: SessionId) -> Level {
-        let link = self.session_links.get(&session).and_then(|session_link| session_link.link);
-        link.map_or(Level::FIRST, |link| self.level_of(link))
+        self.connected_level(session).unwrap_or(Level::FIRST)
+    }
+
+    /// The level of the link that carries the session's notices.
+    pub fn connected_level(&self, session: SessionId) -> Option<Level> {
+        Some(self.level_of(self.session_links.get(&session)?.link?))
     }
 
     /// The host that has opened the link, or `None` once the link is closed.
@@ -557,11 +568,16 @@ impl Io {
     pub fn set_session_link(&mut self, session: SessionId, link: LinkId, request: u64) -> bool {
         let Some(session_link) = self.session_links.get_mut(&session) else { return false };
         session_link.newest_request = session_link.newest_request.max(request);
+        self.absent_clients.on_contact(session);
         session_link.link.replace(link) != Some(link)
     }
 
-    pub(crate) fn is_connected(&self, session: SessionId) -> bool {
-        self.session_links.contains_key(&session)
+    /// The session whose requests and notices the link carries. A link on which nothing has arrived
+    /// does not count, because the client may have abandoned its handshake.
+    pub fn session_using(&self, link: LinkId) -> Option<SessionId> {
+        let incoming = self.incoming.get(&link).filter(|incoming| incoming.is_used)?;
+        let session = SessionId(incoming.peer.sender);
+        self.is_session_link(session, link).then_some(session)
     }
 
     pub fn is_session_link(&self, session: SessionId, link: LinkId) -> bool {
@@ -628,6 +644,24 @@ impl Io {
                 link,
                 Notice::Recall { term, number: PROGRESS_NOTICE, items: Vec::new() },
             );
+        }
+    }
+
+    /// Keeps the session's calls from timing out while they wait for a silent client. Clients that
+    /// do not know [`WAIT_NOTICE`] are told of progress instead.
+    pub fn ask_to_wait(&mut self, session: SessionId) {
+        let Some(session_link) = self.session_links.get_mut(&session) else { return };
+        if self.now < session_link.next_wait_notice {
+            return;
+        }
+        session_link.next_wait_notice = self.now + limits::ATTEMPT_TIMEOUT;
+
+        let term = self.announced;
+        if self.session_level(session) >= PATIENCE_SINCE {
+            let notice = Notice::Recall { term, number: WAIT_NOTICE, items: Vec::new() };
+            self.notify_session(session, notice);
+        } else {
+            self.report_recall_progress(session, term);
         }
     }
 

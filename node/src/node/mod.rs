@@ -15,6 +15,7 @@
 //! Each component owns its state. For the duration of a call, it borrows the components that it
 //! needs from lower rows of this table.
 
+mod absent_clients;
 mod activity;
 mod config;
 mod core;

@@ -75,6 +75,11 @@ client accesses the file, as `dfs stat` does. A delegated lock stands for any nu
 locks on that mount, even none. `?` means that the client's release is too old to say, or that the \
 client has not reached the current leader.";
 
+const EVICT_HELP: &str = "\
+Use this when a machine is gone for good, for example in a preemption hook. It needs an admin key. \
+A client that has just been heard from is evicted when its lease ends, within five seconds. A \
+mount that is still running then starts a new session, and reports its losses to its programs.";
+
 const UP_HELP: &str = "\
 Root is not required if users can mount FUSE file systems (package fuse3). The dfs binaries are \
 copied to hosts that lack them. ssh must be able to log in without prompting. If the command is \
@@ -355,6 +360,13 @@ pub enum ClusterCommand {
     /// List mounts and other clients: host, mount point, release, state, locks and removed files
     #[command(after_help = SESSIONS_HELP)]
     Sessions,
+    /// Stop waiting for a client: release its locks and discard its buffered changes
+    #[command(after_help = EVICT_HELP)]
+    Evict {
+        /// A client ID, or a host name or address for all its clients, as shown by `dfs sessions`
+        #[arg(value_hint = ValueHint::Hostname)]
+        client: String,
+    },
     /// Wait until everything written so far is committed
     Sync,
     /// Back up a subtree to a local directory; see also `dfs restore`
@@ -729,6 +741,7 @@ mod tests {
                      restore --check t|\
                      up --hosts a,b d|run d -- make -j|down|down --hosts a d|\
                      umount d|shutdown|shutdown --yes|sessions|top|fsck|drain n|can-stop n|recover|\
+                     evict host|\
                      recover --yes|keygen f|keygen --role reader -|keygen --role monitor -|bench|\
                      bench a b --quick --only stat,write|shell|\
                      debug scrub --node n";

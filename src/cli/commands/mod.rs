@@ -12,6 +12,7 @@ pub(crate) mod diff;
 pub(crate) mod doctor;
 pub(crate) mod drain;
 pub(crate) mod du;
+mod evict;
 pub(crate) mod fork;
 pub(crate) mod fsck;
 pub(crate) mod get;
@@ -78,7 +79,8 @@ pub fn run_in_session(global: &Global, store: &Store, operands: &Operands) -> Re
     }
     slips::refuse_protected(operands)?;
     slips::confirm_emptying_root(store, operands)?;
-    set_inspecting(store.client(), command.inspects_files() || command.ignores_files());
+    let is_save = matches!(command, ClusterCommand::Save { .. });
+    set_inspecting(store.client(), is_save || command.inspects_files() || command.ignores_files());
     let result = dispatch(global, store, operands);
     // After other failures, the cluster may not answer.
     let is_answered = result.as_ref().err().is_none_or(Failure::is_finding);
@@ -208,6 +210,7 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
         ClusterCommand::Df { breakdown } => df::run(store, *breakdown, json),
         ClusterCommand::Status { watch } => status::run(global, store, *watch),
         ClusterCommand::Sessions => sessions::run(store, json),
+        ClusterCommand::Evict { client } => evict::run(store, client),
         ClusterCommand::Top => top::run(global, store),
         ClusterCommand::Fsck => {
             let report = store.fsck(global.op_timeout)?;

@@ -362,6 +362,7 @@ fn list(command: &ClusterCommand) -> Vec<Operand<'_>> {
         | C::Sync
         | C::Shutdown { .. }
         | C::Sessions
+        | C::Evict { .. }
         | C::Top
         | C::Fsck
         | C::Drain { .. }

@@ -6,6 +6,7 @@ use dfs_proto::health::count;
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::ROOT;
+use dfs_proto::wire::internal::patience::AwaitedClient;
 use dfs_proto::wire::internal::sessions::{
     ClientDescription, ClientOrigin, HeldLock, SessionReport,
 };
@@ -43,12 +44,12 @@ fn description(session: &SessionReport) -> Option<&ClientDescription> {
     session.origin.as_ref()?.description.as_ref()
 }
 
-fn address(session: &SessionReport) -> Option<&str> {
+pub(super) fn address(session: &SessionReport) -> Option<&str> {
     Some(&session.origin.as_ref()?.address)
 }
 
 /// The client's host name, or else its address.
-fn host(session: &SessionReport) -> Option<&str> {
+pub(super) fn host(session: &SessionReport) -> Option<&str> {
     let name = description(session).map(|description| description.host_name.as_str());
     name.filter(|name| !name.is_empty()).or_else(|| address(session))
 }
@@ -66,7 +67,7 @@ fn release(origin: &ClientOrigin) -> Option<&str> {
     }
 }
 
-fn id(session: &SessionReport) -> String {
+pub(super) fn id(session: &SessionReport) -> String {
     format!("{:08x}", session.client)
 }
 
@@ -156,7 +157,7 @@ pub fn holder_text(session: &SessionReport, lock: &HeldLock) -> String {
     format!("{}, on {}", lock_text(lock), place_text(session))
 }
 
-fn place_text(session: &SessionReport) -> String {
+pub(super) fn place_text(session: &SessionReport) -> String {
     let point = mount_point(session).map(|point| format!(":{point}")).unwrap_or_default();
     let host = host(session).unwrap_or("?");
     let state = state_text(session);
@@ -174,6 +175,22 @@ pub fn warn_about_silent_mounts(store: &Store) {
             short_list(&silent)
         ));
     }
+}
+
+/// The line of `dfs status` about a silent client that others wait for.
+pub(super) fn awaited_text(AwaitedClient { session, left_ms }: &AwaitedClient) -> String {
+    format!(
+        "waiting  for {}, {} s left; if it is gone, run `dfs evict {}`\n",
+        place_text(session),
+        left_ms.div_ceil(1000),
+        id(session)
+    )
+}
+
+pub(super) fn awaited_json(awaited: &AwaitedClient) -> Value {
+    let mut value = session_json(&awaited.session);
+    value["left_ms"] = awaited.left_ms.into();
+    value
 }
 
 pub fn session_json(session: &SessionReport) -> Value {

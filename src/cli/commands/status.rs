@@ -16,6 +16,7 @@ use crate::commands::clock_skew;
 use crate::commands::recover;
 use crate::commands::save::directory::describe_save;
 use crate::commands::save::history::{self, LastSave};
+use crate::commands::sessions::{awaited_json, awaited_text};
 use crate::failure::Failure;
 use crate::interrupt;
 use crate::names::printable;
@@ -68,6 +69,7 @@ fn text(global: &Global, store: &Store) -> Result<String, Failure> {
         let mut status = status_json(&report, why_no_leader.as_deref(), &problems);
         status["saves"] = saves_json(&saves, now);
         status["saver"] = report.findings.0.saves.0.as_deref().map(saver_json).into();
+        status["waiting_for"] = report.findings.0.awaited.0.iter().map(awaited_json).collect();
         format!("{status}\n")
     } else {
         status_text(&report, &problems, &saves, now)
@@ -106,6 +108,7 @@ fn status_text(
     now: Timestamp,
 ) -> String {
     let mut out = problems_text(report, problems);
+    out.extend(report.findings.0.awaited.0.iter().map(awaited_text));
     let leader = report.leader.map_or("none".to_string(), |node| node.to_string());
     out += &format!(
         "cluster  {}, epoch {}, term {}, leader {leader}\n",

@@ -143,9 +143,9 @@ impl DataPath {
         let timeout = cluster.io.config.op_timeout;
         for call in self.writeback.waits.calls() {
             // `is_committing_for` may scan thousands of files, so run it only for calls that have
-            // used up half of their timeout.
+            // waited for a while.
             if let Some(running) = self.table.get_mut(call)
-                && running.deadline < now + timeout / 2
+                && running.deadline < now + timeout - cluster.io.brief_timeout() / 2
                 && self.writeback.is_committing_for(call)
             {
                 running.deadline = now + timeout;

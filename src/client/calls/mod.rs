@@ -19,6 +19,7 @@ mod compaction;
 mod data_path;
 mod delegations;
 mod journal;
+mod long_waits;
 mod range;
 pub(crate) mod read;
 mod recall_progress;

@@ -111,6 +111,9 @@ impl Stall {
         purpose: Purpose,
         refusal: Refusal,
     ) -> Decision {
+        if refusal == Refusal::FreeingSpace && io.awaits_silent_client() {
+            (self.waited, self.waited_for_space) = (Duration::ZERO, Duration::ZERO);
+        }
         self.count(io.now, refusal, io.config.op_timeout);
         let decision = decide(purpose, refusal, *self, io.config.op_timeout);
         let Stall { refusals, waited, .. } = *self;

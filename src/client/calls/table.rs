@@ -198,6 +198,11 @@ impl CallTable {
         self.running.values().filter_map(|running| running.token)
     }
 
+    pub(super) fn select(&self, matches: impl Fn(Token) -> bool) -> BTreeSet<CallId> {
+        let calls = self.running.select(|_, running| running.token.is_some_and(&matches));
+        calls.map(|(id, _)| *id).collect()
+    }
+
     /// The oldest application call with this token.
     pub(crate) fn find(&self, token: Token) -> Option<CallId> {
         self.running.select(|_, running| running.token == Some(token)).next().map(|(id, _)| *id)
@@ -291,6 +296,17 @@ impl CallTable {
         if !calls.is_empty() {
             self.awaited.insert(id, calls);
         }
+    }
+
+    /// Unblocks and returns the flushes that wait for no other calls than these.
+    pub(super) fn release_flushes(&mut self, calls: &BTreeSet<CallId>) -> Vec<CallId> {
+        let is_flush = |id| self.running.get(id).is_some_and(|it| matches!(it.work, Work::Flush));
+        let flushes =
+            self.awaited.iter().filter(|(id, rest)| is_flush(*id) && rest.is_subset(calls));
+        let released = Vec::from_iter(flushes.map(|(id, _)| *id));
+
+        released.iter().for_each(|id| _ = self.awaited.remove(id));
+        released
     }
 
     /// Called when the session ends, which ends all calls.

@@ -7,7 +7,7 @@
 //! - An application call may wait for its requests and chunks, file commits, the journal, a space
 //!   reservation, quota credit, or requested delegations. A rename or link of a new file may wait
 //!   for the upload of its data. A link, rename or unlink may wait until the kernel has dropped its
-//!   files, if a directory's delegation covers them. Calls time out after 10 s without progress.
+//!   files, if a directory's delegation covers them. Calls time out without progress.
 //! - A create may wait for its directory's default ACL.
 //! - While memory mappings are being written, a write to a delegated file may also wait for calls
 //!   of this session that change only that file. It must not wait for directory changes or
@@ -15,8 +15,8 @@
 //! - A blocking lock (`F_SETLKW`) waits for the lock's holder, until a signal arrives. Under a
 //!   delegation, any lock may first wait for the session's lock requests in flight on the file.
 //! - A request to the leader may wait for the session to open, for journal entries on the same
-//!   inodes, for one of 1,024 request numbers, and for its reply. It times out after 10 s, unless
-//!   the journal or [a recall](super::recall_progress) is making progress.
+//!   inodes, for one of 1,024 request numbers, and for its reply. It times out, unless the journal
+//!   or [a recall](super::recall_progress) makes progress, or the leader asks it to wait.
 //! - Reads, writes and commits may wait for [jobs](crate::jobs) such as hashing. Jobs never wait.
 //! - A journal batch waits only for the previous batch.
 //! - A commit may wait for its chunks, for the batch that creates the file or sets its attributes,
@@ -30,11 +30,11 @@
 //! - A [merge](super::write::page_merges) waits for its read. For about 4 s, it may also wait for
 //!   other changes to the file, or for its delegation.
 //! - A compaction may wait for the limit of 4 concurrent compactions, and for journal entries on
-//!   the file. It times out after 10 s without progress.
+//!   the file. It times out without progress.
 //! - A recall may wait for the kernel, the file's commit, its locks and the journal. The leader
 //!   evicts the session after two minutes without a commit.
-//! - An unlock, the reply that grants a lock, and `SEEK_DATA` may wait up to 10 s for the kernel to
-//!   write back mapped pages.
+//! - An unlock, the reply that grants a lock, and `SEEK_DATA` may wait up to `op_timeout` for the
+//!   kernel to write back mapped pages.
 //!
 //! Almost everything may wait for the journal, so a journal entry must never wait for anything. If
 //! a name must not become visible before the file's data, either the entry carries the data or the

@@ -2,11 +2,14 @@
 //! were saved share it again after a restore. Only for clients that do not buffer writes.
 
 use bytes::Bytes;
+use dfs_proto::level::Needs;
 use dfs_proto::types::{ByteRange, InodeId};
+use dfs_proto::wire::message::Request;
 use dfs_proto::wire::namespace::{Patch, Source};
 
 use super::Calls;
 use super::read::machine::Read;
+use super::table::Work;
 use super::write::machine::{Reorganize, WritePurpose};
 use super::write::patches::{Content, Piece};
 use super::write::stream_queue::StreamPiece;
@@ -14,11 +17,14 @@ use crate::cluster::Cluster;
 use crate::ids::{Caller, Token};
 use crate::interface::Call;
 use crate::io::Phase;
+use crate::requests::{RequestPurpose, Target};
 
 /// Extends [`Call`], which is public and cannot grow. The caller bounds the calls in flight.
 #[derive(Clone, Debug)]
 pub enum DataCall {
     Plain(Call),
+    /// See `Request::Evict`.
+    Evict(u32),
     /// Writes a piece of a stream. The offset in the reply may be that of an earlier piece.
     WritePiece(StreamPiece),
     /// Reads a file that is not open. Fails with `Stale` if it is unlinked, because parts of it may
@@ -56,6 +62,11 @@ impl Calls {
         let caller = Caller::application(cluster.io.next_id(), token);
         match call {
             DataCall::Plain(call) => self.submit(cluster, token, call),
+            DataCall::Evict(client) => {
+                self.data.register_call(cluster, caller, Work::Request);
+                let request = Request::Evict(Needs(client));
+                cluster.send_request(request, Target::Leader, RequestPurpose::Call(caller.id));
+            }
             DataCall::WritePiece(piece) => self.add_piece(cluster, caller, piece),
             DataCall::ReadLinked { ino, range } => {
                 let finished = self.data.read(cluster, caller.id, token, ino, range);

@@ -128,6 +128,8 @@ struct Upload {
     /// When the next round may begin.
     retry_at: Time,
     deadline: Time,
+    /// The rest of `op_timeout`, which is spent only on nodes that do not respond.
+    spare_time: Duration,
     /// False while the upload is queued because too many bytes are in flight.
     started: bool,
     started_at: Time,
@@ -215,7 +217,8 @@ impl Uploads {
             any_failed: false,
             rounds: 0,
             retry_at: io.now,
-            deadline: io.op_deadline(),
+            deadline: io.brief_deadline(),
+            spare_time: io.config.op_timeout - io.brief_timeout(),
             started: false,
             started_at: Time::NEVER,
         };
@@ -241,8 +244,8 @@ impl Uploads {
             self.queue.remove(&id);
             self.small_queue.remove(&id);
             let upload = self.in_progress.get_mut(&id).expect("`remove` also dequeues");
-            upload.deadline = upload.deadline.max(self.progress_at + io.config.op_timeout);
-            if io.now >= upload.deadline {
+            upload.deadline = upload.deadline.max(self.progress_at + io.brief_timeout());
+            if !upload.keep_waiting(io) {
                 self.finish(io, loads, id, Outcome::Failed(Status::Unavailable));
                 continue;
             }
@@ -291,7 +294,7 @@ impl Uploads {
                 let bytes = if attempt.hash_only { 0 } else { upload.bytes.len() as u64 };
                 loads.outliers.on_transferred(io.now, node, bytes);
                 upload.receipts.insert(node);
-                upload.deadline = io.op_deadline();
+                upload.deadline = io.brief_deadline();
             }
             Err(Status::UnknownChunk) if attempt.hash_only => {
                 upload.hash_only = false;
@@ -347,7 +350,7 @@ impl Uploads {
         }
         let Some(map) = &io.map else {
             // The client has not found its cluster yet. `on_map` continues the upload.
-            if io.now >= upload.deadline {
+            if !upload.keep_waiting(io) {
                 return self.end(io, loads, id, Outcome::Failed(Status::Unavailable));
             }
             return io.arm(upload.deadline, Timer::Upload(id));
@@ -422,10 +425,11 @@ impl Uploads {
         if is_full && may_ask_leader {
             return self.end(io, loads, id, Outcome::NeedsGrant);
         }
-        if io.now >= upload.deadline {
-            let full = any_full && upload.pending.is_empty();
-            let status = if full { Status::NoSpace } else { Status::Unavailable };
-            return self.end(io, loads, id, Outcome::Failed(status));
+        if io.now >= upload.deadline && any_full && upload.pending.is_empty() {
+            return self.end(io, loads, id, Outcome::Failed(Status::NoSpace));
+        }
+        if !upload.keep_waiting(io) {
+            return self.end(io, loads, id, Outcome::Failed(Status::Unavailable));
         }
         if upload.pending.is_empty() && io.now >= upload.retry_at {
             // Deleted files count as free shortly before their chunks are removed, so fail with
@@ -591,6 +595,17 @@ impl Uploads {
 }
 
 impl Upload {
+    /// Moves a deadline that has passed, if there is spare time. Returns false if time is up.
+    fn keep_waiting(&mut self, io: &Io) -> bool {
+        if io.now >= self.deadline {
+            let extension = self.spare_time.min(io.brief_deadline().since(self.deadline));
+            self.spare_time -= extension;
+            self.deadline = self.deadline + extension;
+            self.started_at = io.now;
+        }
+        io.now < self.deadline
+    }
+
     /// The upload's share of the limit on bytes in flight. Small chunks are rounded up, which also
     /// limits the number of requests.
     fn window_bytes(&self) -> usize {
@@ -701,7 +716,7 @@ impl Upload {
             _ if self.is_granted => (Request::PutGranted(Needs(upload)), self.bytes.clone()),
             _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
-        let timeout = io.config.op_timeout;
+        let timeout = io.brief_timeout();
         let kind =
             if self.is_small { TransferKind::SmallUpload } else { TransferKind::LargeUpload };
         let sent = loads.add(io, node, self.bytes.len() as u64, kind);

@@ -287,7 +287,14 @@ impl Cluster {
         }
         let (unlinked, has_unknown) =
             if was_applied { unlinked_by(op, &write_set) } else { (Vec::new(), false) };
+        // If the operation was applied after all, nothing else would prompt the deferred closes.
+        let in_doubt = match completed.is_uncertain.then(|| unlinked_by(op, &write_set)) {
+            Some((_, true)) => self.open_inodes.closed(),
+            Some((inos, false)) => inos,
+            None => Vec::new(),
+        };
         self.cache.end_change(op, write_set, completed);
+        self.release_unlinked(&in_doubt, false);
         self.return_if_uncertain(op.footprint().acquired, completed);
         if let Ok(Response::OpReply { replied, .. }) = &completed.result
             && let OpReply::Entry { attributes, created, write_granted: true } = replied

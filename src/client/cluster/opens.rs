@@ -138,6 +138,11 @@ impl Cluster {
         self.awaiting_open_reports.push(AwaitingReports { inos, has_more, call, op });
     }
 
+    /// Drops the operations of these calls that have not been sent yet.
+    pub(crate) fn forget_unsent_ops(&mut self, calls: &BTreeSet<CallId>) {
+        self.awaiting_open_reports.retain(|waiting| !calls.contains(&waiting.call));
+    }
+
     /// Releases what the session holds for an inode that is about to lose a link.
     pub(crate) fn release_before_unlink(&mut self, ino: InodeId) {
         let Some(&attributes) = self.cache.delegations.cached_attributes(ino) else { return };

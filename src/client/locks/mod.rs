@@ -614,6 +614,18 @@ impl Locks {
         }
     }
 
+    /// Stops the caller's wait, unless it has asked to wait for the lock. An unlock continues in
+    /// the background, and a lock that is granted after all is released.
+    pub(crate) fn time_out(&mut self, cluster: &mut Cluster, id: CallId) {
+        let Some(request) = self.requests.get(&id).filter(|it| !it.may_wait()) else { return };
+        let is_persistent = request.is_persistent();
+
+        self.complete_call(id, Err(Status::TimedOut));
+        if !is_persistent {
+            self.interrupt(cluster, id);
+        }
+    }
+
     /// Delivers the result to the caller, while the request may continue.
     fn complete_call(&mut self, id: CallId, result: Result<(), Status>) {
         if let Some(request) = self.requests.get_mut(&id).filter(|request| request.has_caller) {

@@ -2,7 +2,7 @@
 //!
 //! The cluster deduplicates retries by caching the outcomes of the last `limits::SESSION_WINDOW`
 //! request numbers. The window cannot advance past an operation that is blocked at the leader,
-//! which may last ten seconds if another session ignores a recall.
+//! which may last minutes if another session does not answer a recall.
 //!
 //! When other operations need numbers, the session cancels the slow one by sending `Op::nothing`
 //! under the same number. The cluster executes whichever reaches the log first, and the reply shows
@@ -11,11 +11,12 @@
 //! its place in the leader's queue. Nothing is canceled while more than half of the window is
 //! outstanding.
 //!
-//! Two other cases use cancellation:
+//! Three other cases use cancellation:
 //!
 //! - A write gets `Busy` after an attempt that had no reply. The caller may defragment the file and
 //!   retry only if the write was certainly not executed.
 //! - An operation that opens a file times out, and could leak an open reference.
+//! - An operation is abandoned before its deadline, while the leader may still have it queued.
 
 use dfs_proto::types::RequestNumber;
 use dfs_proto::wire::message::Response;

@@ -36,6 +36,7 @@ use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
+use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
@@ -125,6 +126,17 @@ pub(crate) enum RequestPurpose {
     MarkRead,
     /// The result is ignored.
     Ignored,
+}
+
+impl RequestPurpose {
+    /// The calls in the call table that get the result.
+    fn calls(&self) -> &[CallId] {
+        match self {
+            RequestPurpose::Call(id) => std::slice::from_ref(id),
+            RequestPurpose::Writes(ids) => ids,
+            _ => &[],
+        }
+    }
 }
 
 /// The content of a request.
@@ -258,7 +270,14 @@ impl Requests {
         target: Target,
         purpose: RequestPurpose,
     ) {
-        let timeout = io.config.op_timeout;
+        let timeout = match purpose {
+            // These are repeated anyway, and must not pile up during an outage.
+            RequestPurpose::OpenSession
+            | RequestPurpose::RenewSession
+            | RequestPurpose::Map
+            | RequestPurpose::Ignored => io.brief_timeout(),
+            _ => io.config.op_timeout,
+        };
         self.send_request_within(io, request, target, purpose, timeout);
     }
 
@@ -408,6 +427,31 @@ impl Requests {
         }
     }
 
+    /// The calls that have a request.
+    pub(crate) fn calls(&self) -> BTreeSet<CallId> {
+        self.pending.values().flat_map(|pending| pending.purpose.calls()).copied().collect()
+    }
+
+    /// The calls whose request waits for a silent client.
+    pub(crate) fn calls_behind_silent_client(&self) -> BTreeSet<CallId> {
+        let refused = self.pending.values().filter(|it| it.last_failure == Status::SilentWriter);
+        refused.flat_map(|pending| pending.purpose.calls()).copied().collect()
+    }
+
+    /// The requests that serve only these calls.
+    pub(crate) fn serving_only(&self, calls: &BTreeSet<CallId>) -> Vec<RequestId> {
+        let requests = self.pending.iter().filter(|(_, pending)| {
+            let served = pending.purpose.calls();
+            !served.is_empty() && served.iter().all(|call| calls.contains(call))
+        });
+        requests.map(|(id, _)| *id).collect()
+    }
+
+    /// Fails the request before its deadline.
+    pub(crate) fn time_out(&mut self, io: &mut Io, id: RequestId) -> Option<Completed> {
+        self.complete(io, id, Err(Status::TimedOut))
+    }
+
     /// The last pending journal entry that a commit of the file must not overtake.
     pub(crate) fn commit_dependency(&self, io: &Io, ino: InodeId) -> Option<u64> {
         let step = self.journal.last_before_write(ino);
@@ -501,6 +545,7 @@ impl Requests {
         } else if is_for_leader {
             self.router.on_leader(io.now, &peer);
             self.is_leader_responsive = true;
+            io.patience.on_leader_reply(io.now);
         }
         if let Response::QueryReply { grants, .. } = &mut response {
             self.journal.withhold_grants(grants);
@@ -592,7 +637,7 @@ impl Requests {
             Status::FreeingSpace if !writes_data => {
                 // Stop if another attempt might not finish before the deadline, so that the caller
                 // gets `NoSpace` instead of a timeout.
-                if io.now + io.config.timing.attempt >= deadline {
+                if io.now + io.config.timing.attempt >= io.space_deadline(deadline) {
                     return Ok(self.complete(io, id, Err(Status::NoSpace)));
                 }
                 if let Some(number) = pending.take_number() {
@@ -600,7 +645,16 @@ impl Requests {
                 }
             }
             // Retry, because the unresponsive delegation holder may recover before the deadline.
-            Status::SilentWriter => {}
+            Status::SilentWriter => {
+                let is_lookup = matches!(
+                    pending.body,
+                    Body::Plain(Request::Query(Query::Lookup { .. } | Query::LookupFile(_)))
+                );
+                let is_known = io.map.as_ref().is_some_and(|map| map.level.0 >= PATIENCE_SINCE);
+                if is_lookup && is_known && io.environment.rechecks_lookups {
+                    pending.inspection = Some(Freshness::Entry(Needs(())));
+                }
+            }
             Status::SessionGone if pending.needs_session() => {
                 if matches!(pending.body, Body::Plain(Request::EndSession)) {
                     return Ok(self.complete(io, id, Ok(Response::Done)));
@@ -659,7 +713,8 @@ impl Requests {
             }
             Body::Plain(Request::Query(query)) => {
                 let is_known = io.map.as_ref().is_some_and(|map| map.level.0 >= INSPECTIONS_SINCE);
-                match pending.inspection.filter(|_| is_known) {
+                let is_read = !matches!(query, Query::SaveNow(_) | Query::LeaveLockQueue { .. });
+                match pending.inspection.filter(|_| is_known && is_read) {
                     Some(freshness) => Request::Inspect(Needs((query.clone(), freshness))),
                     None => Request::Query(query.clone()),
                 }
@@ -704,8 +759,14 @@ impl Requests {
             self.behind_journal.remove(&(step, id));
         }
         let is_uncertain = pending.is_uncertain(&result);
+        // Retiring a number has no effect while a lower one is in use. A killed program's write
+        // could then be applied after its locks were released.
+        let may_run_late =
+            |number| io.now < pending.deadline && self.session.answered_below() < number;
         match pending.number {
-            Some(number) if is_uncertain && pending.may_leave_file_open() => {
+            Some(number)
+                if is_uncertain && (pending.may_leave_file_open() || may_run_late(number)) =>
+            {
                 self.cancel_abandoned(io, number)
             }
             Some(number) => self.retire_number(io, number),

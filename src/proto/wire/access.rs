@@ -81,6 +81,7 @@ pub fn needed(request: &Request) -> Access {
         Request::Shutdown
         | Request::ShutdownUnsaved(_)
         | Request::Drain { .. }
+        | Request::Evict(_)
         | Request::Debug(_)
         | Request::Fsck(_)
         | Request::Recover { .. }

@@ -249,6 +249,7 @@ fn request(request: &Request) -> Result<(), Status> {
         | Request::Status
         | Request::Activity
         | Request::Sessions(_)
+        | Request::Evict(_)
         | Request::WriteRefused(_)
         | Request::OpenSession { .. }
         | Request::OpenEarlySession(_)

@@ -6,13 +6,14 @@ pub mod breakdown;
 pub mod journal;
 pub mod library;
 pub mod owner_access;
+pub mod patience;
 pub mod saves;
 pub mod sessions;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::level::{Level, Since};
+use crate::level::{Level, Needs, Since};
 use crate::types::{
     Address, ByteRange, ChunkHash, ClusterId, Cookie, Delegation, Epoch, InodeId, NodeId, UploadId,
 };
@@ -64,6 +65,9 @@ pub enum Freshness {
     Current,
     /// Those that it made before it last released a lock, or a name that may serve as one.
     Released,
+    /// For a lookup: all of them. It also waits for a silent session that holds the directory, so
+    /// only the attributes can be outdated.
+    Entry(Needs<29, ()>),
 }
 
 /// Clients cache ACLs of up to this size, which is 63 entries.

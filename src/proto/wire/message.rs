@@ -22,6 +22,7 @@ use crate::wire::activity::{DirectoryActivity, NodeActivity};
 use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::access_times::{AccessUpdates, RenewAfter, RenewedLease};
 use crate::wire::internal::breakdown::Breakdown;
+use crate::wire::internal::patience::AwaitedClient;
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
 use crate::wire::internal::{
@@ -297,6 +298,10 @@ pub enum Request {
     /// Reports that the sender has come closer to completing these recalls of a term.
     #[doc(hidden)]
     RecallProgress(Needs<28, (Term, Vec<u64>)>),
+    /// Ends the session with this client ID, as in `SessionReport`. The reply is `Busy` until its
+    /// lease has run out and it has ended.
+    #[doc(hidden)]
+    Evict(Needs<29, u32>),
 }
 
 /// An instruction to a data node to create a replica.
@@ -828,6 +833,9 @@ pub struct Findings {
     /// The leader's last breakdown of the used space, which is old unless someone is watching.
     #[doc(hidden)]
     pub breakdown: Since<27, Option<Breakdown>>,
+    /// The first few silent clients that others are waiting for. Only the leader knows them.
+    #[doc(hidden)]
+    pub awaited: Since<29, Vec<AwaitedClient>>,
 }
 
 /// The cluster-wide state of namespace replication.

@@ -22,7 +22,7 @@ use dfs_proto::wire::message::Body;
 
 use crate::net::counters::Counters;
 use crate::net::encryption::{Handshake, LinkKeys};
-use crate::net::liveness::Liveness;
+use crate::net::liveness::{Liveness, UNANSWERED_MIN};
 use crate::net::receive::{RawFrame, Receiver};
 use crate::net::send::Sender;
 use crate::net::stream::{Stream, Target};
@@ -130,6 +130,8 @@ pub struct Connection {
     pub liveness: Liveness,
     /// The last value passed to [`Stream::set_probing`].
     is_probing: bool,
+    /// Whether the socket has failed for another reason than a reset by the peer.
+    has_network_error: bool,
 }
 
 impl Connection {
@@ -165,6 +167,7 @@ impl Connection {
             write_progress: now,
             liveness: Liveness::default(),
             is_probing: false,
+            has_network_error: false,
         }
     }
 
@@ -314,6 +317,18 @@ impl Connection {
         self.since = now;
     }
 
+    fn on_socket_error(&mut self, error: &io::Error) -> Fault {
+        self.has_network_error =
+            !matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
+        Status::Disconnected.into()
+    }
+
+    /// Whether the peer's machine was out of reach when the connection ended. If only one direction
+    /// fails, the peer can still close the connection.
+    pub(super) fn was_unreachable(&self) -> bool {
+        self.has_network_error || self.stream.tcp_state().unanswered >= UNANSWERED_MIN
+    }
+
     /// Writes until the queue is empty, the socket would block, or `limit` is reached. Returns the
     /// number of bytes written.
     pub fn write_queued(&mut self, limit: usize, now: Time) -> Result<usize, Fault> {
@@ -326,7 +341,7 @@ impl Connection {
                     self.write_progress = now;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.writable = false,
-                Err(_) => return Err(Status::Disconnected.into()),
+                Err(error) => return Err(self.on_socket_error(&error)),
             }
         }
         if self.sender.queued_bytes() == 0
@@ -361,7 +376,7 @@ impl Connection {
                     self.readable = false;
                     break;
                 }
-                Err(_) => return Err(Status::Disconnected.into()),
+                Err(error) => return Err(self.on_socket_error(&error)),
             };
             total += count.bytes;
             scratch_left -= count.in_scratch;

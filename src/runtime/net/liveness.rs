@@ -15,7 +15,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection is dead after this long without an acknowledgment, if TCP has tried this often.
 /// The count adapts the time to paths with long round trips.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-const UNANSWERED_MIN: u8 = 2;
+pub(super) const UNANSWERED_MIN: u8 = 2;
 
 /// What the kernel knows about a connection.
 #[derive(Clone, Copy, Debug, Default)]

@@ -637,6 +637,11 @@ impl Net {
             Fault::Refused(_) => self.begin_close(token),
             Fault::Down { .. } => {
                 let Some(connection) = self.remove(token) else { return };
+                // A node takes `Disconnected` as evidence that a client's process has exited.
+                let is_network_fault = reason == Status::Disconnected
+                    && connection.is_client
+                    && connection.was_unreachable();
+                let reason = if is_network_fault { Status::TimedOut } else { reason };
                 if connection.is_known_to_state_machine() {
                     self.report_down(connection.link, reason, wrong_node);
                 }

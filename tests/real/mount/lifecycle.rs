@@ -674,7 +674,7 @@ fn concurrent_mounts_have_one_winner() {
 fn suspended_mount_neither_blocks_nor_serves_stale_data() {
     require!(Fuse);
     let cluster = Cluster::start(3);
-    let suspended = Mount::new(&cluster);
+    let suspended = Mount::impatient(&cluster);
     let other = Mount::new(&cluster);
     let third = Mount::new(&cluster);
     prepare(other.path());
@@ -726,7 +726,7 @@ fn suspended_mount_neither_blocks_nor_serves_stale_data() {
 fn repeated_suspensions_cause_no_stale_reads() {
     require!(Fuse);
     let cluster = Cluster::start(3);
-    let suspended = Mount::new(&cluster);
+    let suspended = Mount::impatient(&cluster);
     let other = Mount::new(&cluster);
     let open = || {
         OpenOptions::new()

@@ -64,7 +64,7 @@ fn descriptor_shortage_is_logged_once() {
     let cluster = Cluster::start(1);
     let bytes = random_bytes(1, 1 << 20);
     cluster.dfs_input(&["put", "-", "/file"], &bytes).ok();
-    let mount = Mount::new(&cluster);
+    let mount = Mount::impatient(&cluster);
     let set_limit = |soft: u32| {
         let arguments = [format!("--pid={}", mount.pid()), format!("--nofile={soft}:")];
         assert!(Command::new("prlimit").args(arguments).status().unwrap().success());

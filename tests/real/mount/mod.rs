@@ -11,6 +11,7 @@ mod lifecycle;
 mod logging;
 mod model;
 mod options;
+mod outages;
 mod page_cache;
 mod renames;
 mod workers;

@@ -252,7 +252,8 @@ fn mount_memory_is_bounded() {
 #[test]
 fn evicted_mount_reports_data_loss() {
     require!(Fuse);
-    let (_cluster, one, other) = two_mounts();
+    let cluster = Cluster::start(3);
+    let (one, other) = (Mount::impatient(&cluster), Mount::new(&cluster));
     let here = one.path().join("f");
     let there = other.path().join("f");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&here).unwrap();

@@ -673,7 +673,8 @@ fn take_over_from_a_killed_mount() -> Duration {
 #[test]
 fn lost_lock_causes_eio() {
     require!(Fuse);
-    let (_cluster, a, b) = two_mounts(1);
+    let (cluster, a, _) = two_mounts(1);
+    let b = Mount::impatient(&cluster);
     let mut x = Locker::on(&a.path().join("f"));
     let mut y = Locker::on(&b.path().join("f"));
     y.ok("fcntl 0 ex 0 10");

@@ -172,7 +172,8 @@ fn stores_are_visible_after_delegation_return() {
 #[test]
 fn stores_under_lost_lock_are_discarded() {
     require!(Fuse);
-    let (_cluster, a, b) = two_mounts();
+    let (cluster, a, _) = two_mounts();
+    let b = Mount::impatient(&cluster);
     fs::write(a.path().join("lost"), vec![0; FILE_BYTES]).unwrap();
     let open = |mount: &Mount| {
         OpenOptions::new().read(true).write(true).open(mount.path().join("lost")).unwrap()

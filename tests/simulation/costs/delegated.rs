@@ -462,6 +462,7 @@ fn truncate_to_zero_is_batched() {
 #[test]
 fn stalled_rename_does_not_block_other_directories() {
     let mut cluster = Cluster::new(46, 3);
+    cluster.run.world.use_short_times();
     let other = cluster.client();
     let client = cluster.writeback_client();
     let busy = cluster.create_delegated(client, ROOT, "busy", NewKind::Directory);

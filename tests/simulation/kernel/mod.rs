@@ -142,6 +142,10 @@ pub struct Mount {
     /// Number of page invalidations issued while there were such replies. If the read was of the
     /// same file, the invalidation blocks in the kernel.
     pub early_invalidations: usize,
+    /// If set, a program is killed once its request has waited this long.
+    pub kill_after: Option<std::time::Duration>,
+    /// When the daemon next finds that the program behind each request has been killed.
+    kills: BTreeMap<u64, Time>,
 }
 
 impl Mount {
@@ -159,6 +163,8 @@ impl Mount {
             workers: Workers::new(None, 0),
             unsent_replies: 0,
             early_invalidations: 0,
+            kill_after: None,
+            kills: BTreeMap::new(),
             stopped: false,
             missed: Vec::new(),
             random: Random::new(seed ^ 0x6b65),
@@ -289,6 +295,12 @@ impl Mount {
         if !self.stopped && self.fs.next_deadline() <= now {
             self.fs.on_deadline(now);
         }
+        if let Some(delay) = self.kill_after.filter(|_| !self.stopped) {
+            for (token, at) in self.kills.iter_mut().filter(|(_, at)| **at <= now) {
+                *at = now + delay;
+                internal::abandon(&mut self.fs, now, *token);
+            }
+        }
         self.run(now);
     }
 
@@ -299,6 +311,8 @@ impl Mount {
             return kernel;
         }
         let daemon = self.fs.next_deadline().min(self.workers.next_deadline());
+        let kills = self.kills.values().filter(|_| self.kill_after.is_some());
+        let daemon = kills.copied().fold(daemon, Time::min);
         kernel.min(daemon).min(state.connection.next_read())
     }
 
@@ -386,6 +400,9 @@ impl Mount {
             let Queued { context, request, .. } = queued;
             moved = true;
             self.kernel.trace(format_args!("request {token} of T{}: {request:?}", context.pid));
+            if let Some(delay) = self.kill_after.filter(|_| context.pid != 0) {
+                self.kills.insert(token, now + delay);
+            }
             // Later requests can overtake only these; see `mount/src/fuse/read_turns.rs`.
             if let (Request::Write { ino, bytes, kind, .. }, Some(options)) =
                 (&request, self.workers.options)
@@ -491,6 +508,7 @@ impl Mount {
     }
 
     fn send_reply(&mut self, token: u64, reply: FuseReply, policy: CachePolicy) {
+        self.kills.remove(&token);
         if let FuseReply::Listing(listing) = &reply {
             self.fs.on_listing_taken(listing, listing.iter().count());
         }

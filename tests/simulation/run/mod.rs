@@ -14,6 +14,7 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, NodeId, ROOT, SessionId};
 use dfs_proto::wire::fsck::{Check, Checked};
+use dfs_proto::wire::internal::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::namespace::{NewKind, OpReply, WriteAt};
 use dfs_proto::{fsck, limits};
 
@@ -159,6 +160,11 @@ impl Run {
             }
             world.placement =
                 plan.seed.is_multiple_of(5).then_some(dfs_client::internal::Placement::Local);
+        }
+        if !plan.faults.is_empty() && plan.seed % 8 >= 4 {
+            world.use_short_times();
+            // Older releases lack this option.
+            world.revoke_after.take_if(|_| plan.older_nodes > 0);
         }
         world.workers = plan.workers;
         world.drift_ppm = plan.drift_ppm;
@@ -333,7 +339,11 @@ impl Run {
                 took / 1000
             );
         }
-        let is_rejected = self.plan.byzantine && matches!(result, Err(Status::MissingReceipts));
+        // A client retries for long enough to hide the error, so count its refusals too.
+        let refusals =
+            if token < trees::TOKENS { self.world.refused_chunks.remove(&client) } else { None };
+        let cannot_store = refusals > Some(8) || matches!(result, Err(Status::MissingReceipts));
+        let is_rejected = self.plan.byzantine && cannot_store;
         assert!(!is_rejected, "a false claim was accepted: {client} cannot store a chunk");
         if matches!(result, Err(Status::NoSpace)) {
             self.check_no_space();
@@ -343,6 +353,7 @@ impl Run {
             return;
         }
         self.detect_evictions();
+        let patience = self.patience();
         let Some(workload) = &mut self.workload else { return };
         // A call may take longer if its process was stopped meanwhile.
         if self.resumed_at.get(&client).is_none_or(|woke| *woke < began) {
@@ -354,7 +365,7 @@ impl Run {
             if self.plan.mounts && result.is_err() {
                 requests += self.plan.write_max.div_ceil(4096);
             }
-            let limit = requests * limits::OP_TIMEOUT.as_nanos() as u64;
+            let limit = requests * limits::OP_TIMEOUT.as_nanos() as u64 + patience;
             // During an outage, a system call can use up all of these timeouts. Allow for the drift
             // of the client's clock, and for the kernel's delays between requests.
             let limit = limit * 1_000_000 / (1_000_000 - self.plan.drift_ppm) + 100 * MILLISECOND;
@@ -371,6 +382,13 @@ impl Run {
             let pause = self.world.random.below(200 * MILLISECOND);
             self.set_timer(pause, Timer::Act(actor));
         }
+    }
+
+    /// How much longer than with short times a call may wait for the cluster or a silent client.
+    fn patience(&self) -> u64 {
+        let has_faults = !self.plan.faults.is_empty() || self.plan.attrition;
+        let is_patient = has_faults && self.world.op_timeout.is_none();
+        if is_patient { MOUNT_OP_TIMEOUT.as_nanos() as u64 } else { 0 }
     }
 
     fn on_timer(&mut self, timer: Timer) {
@@ -616,7 +634,7 @@ impl Run {
     fn heal(&mut self) {
         self.working = false;
         // The maximum duration of a call, see `on_done`.
-        let deadline = 3 * limits::OP_TIMEOUT.as_nanos() as u64 + 5 * SECOND;
+        let deadline = 3 * limits::OP_TIMEOUT.as_nanos() as u64 + self.patience() + 5 * SECOND;
         self.run_until(deadline, "completing all calls", |run| {
             let busy = run.workload.as_ref().map_or(0, Workload::busy)
                 + run.trees.as_ref().map_or(0, Trees::busy);
@@ -715,7 +733,9 @@ impl Run {
             }
             self.subtrees = Some(subtrees);
         }
+        self.world.set_killing(true);
         self.work();
+        self.world.set_killing(false);
         self.count_evictions();
         self.heal();
         self.audit();

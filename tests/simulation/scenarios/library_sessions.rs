@@ -157,3 +157,30 @@ fn staged_data_ends_with_a_killed_command_but_not_with_a_paused_one() {
     run.world.resume(paused);
     run.call_ok(paused, publish);
 }
+
+/// A mount that vanishes along with the writer never tells a new leader which files it has open.
+#[test]
+fn staged_data_of_a_vanished_machine_lasts_for_the_grace_period() {
+    for fails_over in [false, true] {
+        let (run, _) = &mut cluster(fails_over.into());
+        let [command, worker] = [1, 2].map(|index| run.start_client(index));
+        let environment = Environment { kind: SessionKind::Reconnecting, ..Environment::default() };
+        run.world.processes.get_mut(&worker).unwrap().set_environment(environment);
+        run.world.caches = true;
+        let mount = run.start_client(3);
+        for writer in [command, worker] {
+            stage(run, writer, &Bytes::from(vec![1; 50_000]), |_, _| {});
+        }
+
+        [command, worker, mount].into_iter().for_each(|client| run.world.pause(client));
+        run.run_for(40 * SECOND);
+        if fails_over {
+            run.begin(Fault::Crash { host: LEADER, death: Death::Killed, restart_after: SECOND });
+        }
+        run.run_for(45 * SECOND);
+        assert_eq!(run.namespace().usage().inodes, 3);
+
+        run.run_for(10 * SECOND);
+        assert_eq!(run.namespace().usage().inodes, 1);
+    }
+}

@@ -14,6 +14,7 @@ pub mod locks;
 mod losses;
 mod names;
 mod page_cache;
+mod patience;
 pub mod power_loss;
 mod quotas;
 mod recovery;

@@ -34,7 +34,11 @@ enum Session {
 }
 
 fn scenes() -> impl Iterator<Item = Scene> {
-    dfs_test_support::seeds(0..4).map(|seed| {
+    scenes_with_revoke_after(4)
+}
+
+fn scenes_with_revoke_after(seconds: u64) -> impl Iterator<Item = Scene> {
+    dfs_test_support::seeds(0..4).map(move |seed| {
         let drawn = Plan::basic(seed).without_faults();
         let nodes = vec![256 << 20; 3];
         let plan = Plan { nodes, replicas: 2, clients: 0, mounts: false, older_nodes: 0, ..drawn };
@@ -44,6 +48,8 @@ fn scenes() -> impl Iterator<Item = Scene> {
             (run.level() < Level::OWN).then(String::new)
         });
         (run.world.caches, run.world.writeback) = (true, true);
+        run.world.use_short_times();
+        run.world.revoke_after = Some(Duration::from_secs(seconds));
         let [paused, other] = [0, 1].map(|client| run.start_client(client));
         run.run_for(2 * SECOND);
         let directory = create_delegated(&mut run, paused, ROOT, "job", NewKind::Directory);
@@ -81,11 +87,6 @@ impl Scene {
     fn configure(&mut self, client: Pid, environment: Environment) {
         self.run.world.processes.get_mut(&client).unwrap().set_environment(environment);
         self.run.run_for(2 * SECOND);
-    }
-
-    fn revoke_after(&mut self, seconds: u64) {
-        let revoke_after = Some(Duration::from_secs(seconds));
-        self.configure(self.paused, Environment { revoke_after, ..Environment::default() });
     }
 
     /// Starts a client like that of a diagnostic command.
@@ -252,10 +253,9 @@ fn background_compaction_spares_a_silent_writer() {
 
 #[test]
 fn revoke_delay_protects_writes_and_locks_across_a_failover() {
-    for mut scene in scenes() {
+    for mut scene in scenes_with_revoke_after(200) {
         let Scene { paused, other, unrelated, .. } = scene;
         let inspector = scene.inspector();
-        scene.revoke_after(200);
         let locked = create_file(&mut scene.run, other, "lock");
         scene.lock(paused, locked).unwrap();
         let cached = create_file(&mut scene.run, other, "cached");
@@ -280,9 +280,8 @@ fn revoke_delay_protects_writes_and_locks_across_a_failover() {
 
 #[test]
 fn revoke_delay_ends() {
-    for mut scene in scenes() {
+    for mut scene in scenes_with_revoke_after(30) {
         let Scene { paused, other, needed, .. } = scene;
-        scene.revoke_after(30);
         scene.lock(paused, needed).unwrap();
         let session = scene.pause(|scene| {
             scene.run.run_for(28 * SECOND);
@@ -336,7 +335,7 @@ fn refused_request_evicts_a_client_that_has_not_reclaimed() {
 }
 
 /// The random workloads, while clients take turns to be stopped or partitioned past their lease.
-fn plan_with_pauses(seed: u64) -> Plan {
+pub(super) fn plan_with_pauses(seed: u64) -> Plan {
     let mut plan =
         Plan { older_nodes: 0, length: 24 * SECOND, ..Plan::basic(seed).without_faults() };
     for turn in 0..3 {
@@ -358,7 +357,11 @@ fn plan_with_pauses(seed: u64) -> Plan {
 
 #[test]
 fn workloads_stay_consistent_through_revocations() {
-    crate::check_plans(4, plan_with_pauses);
+    crate::with_seeds(4, |seed| {
+        let mut run = Run::new(plan_with_pauses(seed), None);
+        run.world.use_short_times();
+        run.run_all_phases();
+    });
 }
 
 /// The delay ends just before, as, or after a client returns.

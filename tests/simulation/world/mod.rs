@@ -22,6 +22,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Timestamp};
 use dfs_proto::wire::frame::HEADER_BYTES;
+use dfs_proto::wire::internal::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::message::{Body, Notice, Request, Response};
 use dfs_proto::wire::namespace::Query;
 use dfs_proto::wire::{codec, handshake};
@@ -123,6 +124,12 @@ pub struct World {
     pub writeback: bool,
     /// Which of the new clients and mounts compress.
     pub compression: Compression,
+    /// The [`Mount::kill_after`] of all mounts while the workloads run.
+    pub kill_after: Option<std::time::Duration>,
+    /// How often each client was told that its chunks lack replicas, since its last call ended.
+    pub refused_chunks: BTreeMap<Pid, u32>,
+    /// The `-o op_timeout` of new clients.
+    pub op_timeout: Option<std::time::Duration>,
     /// The `-o revoke_after` of new clients.
     pub revoke_after: Option<std::time::Duration>,
     /// The `-o placement` of new clients.
@@ -227,6 +234,9 @@ impl World {
             cache_bytes: None,
             delegations_max: u32::MAX,
             workers: None,
+            kill_after: None,
+            refused_chunks: BTreeMap::new(),
+            op_timeout: None,
             revoke_after: None,
             placement: None,
             local_nodes: BTreeMap::new(),
@@ -319,9 +329,11 @@ impl World {
         let seed = self.random.next();
         let session = SessionId(self.random.next_id());
         let defaults = Config::new(nodes, session);
+        let default_timeout = if caches { MOUNT_OP_TIMEOUT } else { defaults.op_timeout };
         let config = Config {
             caches,
             writeback: caches && self.writeback,
+            op_timeout: self.op_timeout.unwrap_or(default_timeout),
             sabotage: self.injected_bug,
             cache_bytes: self.cache_bytes.unwrap_or(defaults.cache_bytes),
             ..defaults
@@ -346,6 +358,21 @@ impl World {
             process.start_workers(options, seed);
         }
         self.start(process)
+    }
+
+    pub fn set_killing(&mut self, is_killing: bool) {
+        for process in self.processes.values_mut() {
+            if let Program::Mount(mount) = &mut process.program {
+                mount.kill_after = self.kill_after.filter(|_| is_killing);
+            }
+        }
+    }
+
+    /// Gives new clients the shortest times that a mount accepts. Faults of a few seconds then
+    /// cause timeouts and revocations.
+    pub fn use_short_times(&mut self) {
+        self.op_timeout = Some(limits::OP_TIMEOUT);
+        self.revoke_after = Some(limits::SESSION_LEASE);
     }
 
     /// Starts a process that sends only the frames passed to [`World::raw_action`].
@@ -805,6 +832,11 @@ impl World {
         if matches!(frame.body, Body::Notice(Notice::Snapshot { .. })) {
             self.snapshot_between = Some(connection.ends.each_ref().map(|end| end.host));
         }
+        if let Body::Response(Err(failure)) = &frame.body
+            && failure.status == Status::MissingReceipts
+        {
+            *self.refused_chunks.entry(connection.ends[1 - end].pid).or_default() += 1;
+        }
         frame.body.downgrade(level);
         let bytes = level
             .on_link(|| codec::encode(&frame.body, codec::body_bytes_max(lane)))
@@ -942,6 +974,12 @@ impl World {
         let link = connection.ends[end].link;
         let state = connection.ends[end].state;
         let other = connection.ends[1 - end].pid;
+        // The acceptor's TCP shows whether its segments were getting through.
+        let [dialer, acceptor] = &connection.ends;
+        let was_unreachable = end == 1
+            && !dialer.stalled.is_empty()
+            && !self.network.passes(acceptor.host, dialer.host, 0);
+        let reason = if was_unreachable { Status::TimedOut } else { reason };
         self.send(id, 1 - end, Arrival::Down(Status::Disconnected, None), 0);
         self.network.close(id, end);
         if !self.processes.contains_key(&other) {

@@ -68,6 +68,7 @@ impl Machine {
         let _ = fs::create_dir(self.mount_point());
         let mut command = command("dfs-mount");
         command.args(["-f", "-o", "allow_other,keep_submounts,max_replicas=2"]);
+        command.args(["-o", "op_timeout=10s,revoke_after=4s"]);
         command.args(["--nodes", &cluster.addresses()]).arg(self.mount_point());
         command.stderr(fs::File::create(self.temp.path().join("log")).unwrap());
         let pods = c_path(self.temp.path().join("pods"));

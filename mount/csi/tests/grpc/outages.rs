@@ -269,7 +269,10 @@ fn write_error_is_reported_only_in_its_volume() {
     // Retry, because on a busy machine the mount may flush the writes before it is stopped.
     wait_until(PATIENCE, "both volumes lose a write", || {
         attempt += 1;
-        let files = [&a, &b].map(|volume| File::create(volume.join(attempt.to_string())).unwrap());
+        // If the last attempt lost a file, the next create beside it reports that.
+        let create = |volume: &std::path::PathBuf| File::create(volume.join(attempt.to_string()));
+        let [Ok(first), Ok(second)] = [&a, &b].map(create) else { return false };
+        let files = [first, second];
         let _earlier_losses = [&a, &b].map(sync);
         files.into_iter().for_each(|mut file| file.write_all(b"lost").unwrap());
         machine.signal_mount(libc::SIGSTOP);

@@ -52,6 +52,12 @@ impl HeldReplies {
         Some((token, self.remove(token)?))
     }
 
+    pub fn expire(&mut self, now: Time, token: Token) {
+        if let Some(held) = self.replies.get_mut(&token) {
+            held.countdown = Countdown::new(now, std::time::Duration::ZERO);
+        }
+    }
+
     pub fn next_deadline(&self) -> Time {
         self.replies.values().map(|held| held.countdown.next_check()).min().unwrap_or(Time::NEVER)
     }

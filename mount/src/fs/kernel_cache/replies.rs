@@ -174,6 +174,11 @@ impl KernelCache {
         self.reply_late(now, token, reply, content);
     }
 
+    /// Makes the request time out at once, if its reply is held.
+    pub(crate) fn expire_held_reply(&mut self, now: Time, token: u64) {
+        self.held.expire(now, Token(token));
+    }
+
     /// Fails the requests whose refresh makes no progress.
     pub(super) fn expire_held_replies(&mut self, now: Time) {
         while let Some((token, HeldReply { mut reply, content, .. })) = self.held.pop_expired(now) {

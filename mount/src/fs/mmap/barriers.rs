@@ -224,6 +224,23 @@ impl Barriers {
         false
     }
 
+    /// Removes the barrier that holds this request or its reply. A close stays, because it must
+    /// release its locks, and only after the stores that they protect.
+    pub(crate) fn take_abandoned(&mut self, request: u64) -> Option<Blocked> {
+        let (&id, _) = self.blocked.iter().find(|(_, blocked)| match blocked {
+            Blocked::Request(Pending {
+                request: Request::Flush { .. } | Request::Release { .. },
+                ..
+            }) => false,
+            Blocked::Request(Pending { token, .. }) | Blocked::Grant { token } => *token == request,
+            _ => false,
+        })?;
+
+        self.awaiting.remove(&id);
+        self.timed.retain(|(_, timed)| *timed != id);
+        self.take(id)
+    }
+
     /// Whether `id` identifies a barrier rather than a recall.
     pub fn is_barrier(id: u64) -> bool {
         id & BARRIER_ID_BIT != 0

@@ -303,6 +303,46 @@ pub(super) enum Continuation {
     Unlock,
 }
 
+impl Continuation {
+    /// The request that waits for the call.
+    fn token(&self) -> Option<Token> {
+        use Continuation::*;
+        match self {
+            Reply { token, .. }
+            | Read { token, .. }
+            | SyncDirectory { token, .. }
+            | TraceLoss { token, .. }
+            | Attributes { token, .. }
+            | EntryOpReply { token, .. }
+            | FindParent { token, .. }
+            | Write { token, .. }
+            | WritePart { token, .. }
+            | SyncWrite { token, .. }
+            | Create { token, .. }
+            | CheckDirectory { token, .. }
+            | CheckAcl { token, .. }
+            | ChangeAsOwner { token, .. }
+            | FindOwner { token, .. }
+            | Whiteout { token, .. }
+            | ReadMark { token, .. }
+            | ChargeSnapshot { token, .. }
+            | Space { token, .. }
+            | Usage { token, .. }
+            | List { token, .. }
+            | Lock { token, .. } => Some(*token),
+            CheckWritable { open, .. } | Open { open, .. } | Truncate { open, .. } => {
+                Some(open.token)
+            }
+            ClearSetgid { then } => then.0.token(),
+            Subtree(call) => Some(call.token),
+            Inspect(deferred) => Some(deferred.token),
+            LookUpSnapdir(lookup) => Some(lookup.token),
+            PromoteSnapshot(promotion) => Some(promotion.token),
+            Background | Unlock => None,
+        }
+    }
+}
+
 /// The in-flight calls and the queue of pending effects.
 #[derive(Debug)]
 pub(super) struct Calls {
@@ -375,6 +415,12 @@ impl Calls {
 
     pub fn continuation(&self, id: CallId) -> Option<&Continuation> {
         self.continuations.get(&id)
+    }
+
+    /// The calls that the request waits for.
+    pub fn of_request(&self, token: Token) -> Vec<CallId> {
+        let calls = self.continuations.select(|_, it| it.token() == Some(token));
+        calls.map(|(id, _)| *id).collect()
     }
 
     /// Number of calls in flight.

@@ -272,6 +272,21 @@ impl Translator {
         }
     }
 
+    /// Returns the IDs of the request's calls, for the client to end. An unlock continues, but the
+    /// request stops waiting for it.
+    pub(super) fn abandon(&mut self, token: u64) -> Vec<u64> {
+        let mut ids = Vec::new();
+        for id in self.calls.of_request(Token(token)) {
+            match self.calls.continuation(id) {
+                Some(Continuation::Lock { acquirer: None, .. }) => {
+                    self.on_done(id.0, Err(Status::TimedOut))
+                }
+                _ => ids.push(id.0),
+            }
+        }
+        ids
+    }
+
     /// Handles a signal to the requesting thread. Only blocking lock requests are interruptible.
     pub fn on_interrupt(&mut self, token: u64) {
         self.locks.on_interrupt(&mut self.calls, Token(token));

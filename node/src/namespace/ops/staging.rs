@@ -3,8 +3,9 @@
 
 use dfs_proto::level::Since;
 use dfs_proto::status::Status;
-use dfs_proto::types::{FileKind, InodeId, ROOT, Timestamp};
+use dfs_proto::types::{FileKind, InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::internal::library::{Publish, StageFile, staged_tree_name};
+use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::names::{check_removed, renamed_cookie};
 use dfs_proto::wire::namespace::{NewKind, OpReply};
 use dfs_proto::wire::quota::QuotaUsage;
@@ -15,8 +16,20 @@ use crate::namespace::tables::{Entry, Inode};
 
 /// The parent of a staged tree, which distinguishes it from a removed one.
 const NO_PARENT: InodeId = InodeId(0);
+/// The writers of this many staged inodes are recorded. Further ones count as ordinary orphans.
+const STAGED_MAX: usize = 4096;
 
 impl Namespace {
+    /// The session that staged the inode, unless that has been published. This is in the log,
+    /// because a silent client cannot tell a new leader.
+    pub(crate) fn staged_by(&self, ino: InodeId) -> Option<SessionId> {
+        self.header.staged.0.get(&ino).copied()
+    }
+
+    pub(crate) fn has_staged(&self, session: SessionId) -> bool {
+        self.header.staged.0.values().any(|writer| *writer == session)
+    }
+
     /// The entry that a staged file would replace.
     fn replaced_entry(&self, at: DirName) -> Result<Option<Entry>, Status> {
         at.name.check()?;
@@ -28,6 +41,7 @@ impl Namespace {
 
     pub(in crate::namespace) fn stage_file(
         &mut self,
+        session: SessionId,
         new: &StageFile,
         now: Timestamp,
     ) -> Result<OpReply, Status> {
@@ -56,10 +70,14 @@ impl Namespace {
         self.store_inherited(ino, &inherited);
         self.record_orphan_quota(new.parent, ino);
         self.charge_orphan(ino);
-        self.staged_reply(ino)
+        self.finish_staging(session, ino)
     }
 
-    fn staged_reply(&self, ino: InodeId) -> Result<OpReply, Status> {
+    fn finish_staging(&mut self, session: SessionId, ino: InodeId) -> Result<OpReply, Status> {
+        if self.level() >= PATIENCE_SINCE && self.header.staged.0.len() < STAGED_MAX {
+            self.header.staged.0.insert(ino, session);
+        }
+
         Ok(OpReply::Entry {
             attributes: self.attributes(ino)?,
             created: true,
@@ -98,12 +116,17 @@ impl Namespace {
         let cookie = renamed_cookie(old.map(|old| old.cookie), None, next);
         self.store.put_entry(parent, name.as_bytes(), Some(Entry { ino, cookie }));
         self.charge_link(parent, ino);
+        self.header.staged.0.remove(&ino);
         self.store.update_delegation_quota(ino);
         Ok(OpReply::Done)
     }
 
     /// An orphan accepts no entries, so this one gets a subdirectory that does.
-    pub(in crate::namespace) fn stage_tree(&mut self, now: Timestamp) -> Result<OpReply, Status> {
+    pub(in crate::namespace) fn stage_tree(
+        &mut self,
+        session: SessionId,
+        now: Timestamp,
+    ) -> Result<OpReply, Status> {
         self.check_space(2 * NAME_CHARGE)?;
         let (kind, mode) = (&NewKind::Directory, 0o700);
         let mut inode = Inode::new(kind.clone(), NO_PARENT, mode, 0, 0, now);
@@ -114,7 +137,7 @@ impl Namespace {
         let new = NewInode { ino: None, kind, mode, umask: 0, uid: 0, gid: 0, exclusive, reserved };
         let created = self.create(DirName { parent: root, name: &staged_tree_name() }, new, now);
         self.store.change_inode(root, |inode| inode.links = 0);
-        created.and_then(|_| self.staged_reply(root))
+        created.and_then(|_| self.finish_staging(session, root))
     }
 
     /// Whether the directory is in a staged tree, and has not been removed from it.

@@ -24,12 +24,11 @@ pub(crate) const SUSPENSION_SINCE: Level = Level::new(25);
 pub(crate) const SUSPENDED: Status = Status::SilentWriter;
 
 impl Namespace {
-    /// For how long the session may be silent before it loses locks or write delegations, if that
-    /// is longer than its lease. It is in the log, because a silent client cannot tell a new
-    /// leader.
-    pub(crate) fn revoke_delay(&self, session: SessionId) -> Duration {
-        let millis = self.header.revoke_delays.0.get(&session);
-        Duration::from_millis(millis.copied().unwrap_or(0).into())
+    /// The session's `revoke_after`, if its user has set one. It is in the log, because a silent
+    /// client cannot tell a new leader.
+    pub(crate) fn revoke_delay(&self, session: SessionId) -> Option<Duration> {
+        let millis = self.header.revoke_delays.0.get(&session)?;
+        Some(Duration::from_millis((*millis).into()))
     }
 
     pub(in crate::namespace) fn set_revoke_delay(

@@ -83,3 +83,19 @@ fn a_staged_tree_is_freed_except_for_what_has_left_it() {
     world.apply(Command::Reap { inos: vec![root, inner, dropped] }).unwrap();
     assert_eq!(world.namespace.usage().inodes, 2);
 }
+
+#[test]
+fn writers_of_staged_files_are_recorded_up_to_a_limit() {
+    // `staging::STAGED_MAX` is part of the log's format.
+    const STAGED_MAX: usize = 4096;
+    let world = &mut world();
+    let inos = Vec::from_iter((0..=STAGED_MAX).map(|_| stage(world, ROOT, "f").unwrap()));
+    let recorded =
+        |world: &World| inos.iter().filter_map(|it| world.namespace.staged_by(*it)).count();
+    assert_eq!(recorded(world), STAGED_MAX);
+
+    publish(world, inos[0], ROOT, true).unwrap();
+    publish(world, inos[STAGED_MAX], ROOT, true).unwrap();
+    world.apply(Command::Reap { inos: vec![inos[1]] }).unwrap();
+    assert_eq!(recorded(world), STAGED_MAX - 2);
+}

@@ -99,6 +99,9 @@ impl Node {
             }
             self.storage.repair.on_replicas_lost(self.io.now, items.len() as u64);
         }
+        if let (Command::ExpireSession { session }, Ok(_)) = (command, &result) {
+            self.io.absent_clients.on_expired(self.io.now, *session);
+        }
         let applied = Applied { term, command, result: &result, opened, is_duplicate };
         if let Some(leader) = &mut self.leading {
             leader.on_applied(&self.io, &mut self.metadata, &applied);
@@ -228,6 +231,9 @@ impl Node {
             }
             if let Effect::Deleted { hash, upload_id, .. } = effect {
                 self.storage.on_freed(&self.io, &self.metadata.namespace, (hash, upload_id));
+            }
+            if let Effect::SessionOpened(session) | Effect::SessionEnded(session) = effect {
+                self.io.absent_clients.forget(session);
             }
             if let Effect::WrongReplicas { is_weak } = effect {
                 self.storage.repair.on_replicas_lost(self.io.now, u64::from(is_weak));

@@ -243,6 +243,7 @@ impl Node {
             | Request::OpenEarlySession(_)
             | Request::OpenLibrarySession(_) => self.on_open_session(reply_to, session, request),
             Request::SetReconnecting(_) => self.on_set_reconnecting(reply_to, session),
+            Request::Evict(Needs(client)) => self.on_evict(reply_to, client),
             Request::EndSession => self.propose_for(reply_to, Command::EndSession { session }),
             Request::Resume(Needs(index)) => {
                 self.propose_for(reply_to, Command::Resume(Needs((session, index))))
@@ -731,6 +732,8 @@ impl Node {
                     let map = self.metadata.namespace.map().clone();
                     self.adopt_map(&map);
                     self.storage.repair.on_snapshot(self.io.now);
+                    // The skipped entries may have revived or ended any session.
+                    self.io.absent_clients = Default::default();
                 }
                 let progress = Notice::SnapshotProgress { id: slice.id, next: received.next };
                 self.io.notify(from, progress, Bytes::new());

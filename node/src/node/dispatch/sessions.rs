@@ -1,4 +1,5 @@
-//! Opens sessions. Applications cannot take those that are reserved for mounts and commands.
+//! Opens and evicts sessions. Applications cannot take those that are reserved for mounts and
+//! commands.
 
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
@@ -34,6 +35,21 @@ impl Node {
             // The client asks for this too, but may exit first.
             _ = metadata.propose(io, Command::SetReconnecting(Needs(id)));
         }
+    }
+
+    /// The operator repeats the request until the session is gone, so a new leader resumes it.
+    pub(super) fn on_evict(&mut self, reply_to: ReplyTo, client: u32) {
+        let Some(leader) = &mut self.leading else { return self.fail(reply_to, Status::NotLeader) };
+        let caching = leader.caching();
+        let is_named = |session: &SessionId| (session.0 >> 32) as u32 == client;
+        let named = self.metadata.namespace.sessions().map(|(session, _)| session).find(is_named);
+
+        match named {
+            Some(session) => caching.leases.cancel(session),
+            None if caching.is_log_applied => return self.io.reply_done(reply_to),
+            None => {}
+        }
+        self.fail(reply_to, Status::Busy);
     }
 
     pub(super) fn on_set_reconnecting(&mut self, reply_to: ReplyTo, id: SessionId) {

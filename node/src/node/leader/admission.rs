@@ -234,6 +234,9 @@ impl Admission {
             // current entries.
             let recalls = lock_set::directory_recalls(namespace, id.session, op);
             if !recalls.is_empty() && !io.has_injected_bug(InjectedBug::RecallIgnored) {
+                if matches!(op, Op::OpenSnapshots(_)) {
+                    return self.recall_for_snapshot(io, metadata, id, recalls);
+                }
                 self.caching.request_recalls(io, metadata, Waiter::Op(id), recalls);
                 return Decision::Wait;
             }
@@ -280,6 +283,30 @@ impl Admission {
             return Decision::DenyDelegation;
         }
         self.decide_for_subtrees(io, metadata, id)
+    }
+
+    /// Recalls a directory that is about to get its `.snap`. A snapshot must not cost the holder
+    /// its buffered changes, so the delegation is revoked only if that process has exited.
+    fn recall_for_snapshot(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        id: OpId,
+        recalls: Vec<(SessionId, Recall)>,
+    ) -> Decision {
+        let leases = &mut self.caching.leases;
+        let mut holders = recalls.iter().map(|(holder, _)| *holder);
+        let waiter = match holders.find(|holder| leases.is_expired(io.now, *holder)) {
+            None => Waiter::NonEvictingOp(id),
+            Some(holder) if io.absent_clients.has_exited(io.now, holder) => Waiter::Op(id),
+            Some(holder) => {
+                leases.await_return(io, &metadata.namespace, holder, id.session);
+                return Decision::Fail(Status::SilentWriter);
+            }
+        };
+
+        self.caching.request_recalls(io, metadata, waiter, recalls);
+        Decision::Wait
     }
 
     /// Like [`Self::exclude_used`], for the files whose data other sessions have kept through the
@@ -540,6 +567,14 @@ impl Admission {
         if self.locks.delays_query(io, metadata, &mut self.caching.leases, session, &query) {
             return metadata.fail(io, reply_to, Status::Busy);
         }
+        let is_delegated = |ino| metadata.namespace.writer(ino).is_some_and(|it| it != session);
+        let if_delegated = match (if_delegated, &query) {
+            (
+                IfDelegated::Recall(Freshness::Entry(_)),
+                &Query::Lookup { parent, .. } | &Query::LookupFile(Needs((parent, _))),
+            ) if is_delegated(parent) => IfDelegated::Revoke,
+            _ => if_delegated,
+        };
         let Caching { leases, releases, .. } = &mut self.caching;
         if let (IfDelegated::Recall(_), &Query::Attributes { ino }) = (if_delegated, &query)
             && metadata.namespace.writer(ino).is_none()

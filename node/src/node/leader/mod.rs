@@ -253,6 +253,8 @@ impl Leader {
         findings.contended = Since(contention.report(io.now, &metadata.namespace));
         findings.refuses_writes = Since(self.refusals.is_full(io.now, &metadata.namespace));
         findings.breakdown = Since(self.admission.space_holders.latest(&metadata.namespace));
+        let leases = &self.admission.caching.leases;
+        findings.awaited = Since(self.roster.awaited(io, &metadata.namespace, leases));
         findings
     }
 
@@ -441,7 +443,7 @@ impl Leader {
                     let Admission { caching, open_files, .. } = &self.admission;
                     let (namespace, leases) = (&metadata.namespace, &caching.leases);
                     let removed = ino.is_none().then(|| removed_files(namespace, open_files));
-                    let list = self.roster.list(io.now, namespace, leases, removed, session, ino);
+                    let list = self.roster.list(io, namespace, leases, removed, session, ino);
                     Ok(Response::Sessions(Needs(list)))
                 }
                 Read::Audit { node, items } => {
@@ -829,7 +831,7 @@ impl Leader {
                             command,
                         )
                     {
-                        self.evict_for(io.now, namespace, *session, op);
+                        self.evict_for(io, namespace, *session, op);
                     }
                 }
                 result
@@ -843,9 +845,9 @@ impl Leader {
     }
 
     /// See [`Evictions::on_refusal`].
-    fn evict_for(&mut self, now: Time, namespace: &Namespace, session: SessionId, op: &Op) -> bool {
-        let Admission { caching, open_files, .. } = &self.admission;
-        self.evictions.on_refusal(now, namespace, &caching.leases, open_files, session, op)
+    fn evict_for(&mut self, io: &mut Io, namespace: &Namespace, by: SessionId, op: &Op) -> bool {
+        let Admission { caching, open_files, .. } = &mut self.admission;
+        self.evictions.on_refusal(io, namespace, &mut caching.leases, open_files, by, op)
     }
 
     /// Returns the status of an operation that was refused with `NoSpace`, see
@@ -866,7 +868,7 @@ impl Leader {
         if !expects_space && let Command::Request { session, op, .. } = command {
             self.shortage.wait_for_stalled(io.now, namespace, &self.admission.caching);
             expects_space = self.shortage.ask_for_reserved_space(io, namespace, *session, op);
-            expects_space |= !gives_way && self.evict_for(io.now, namespace, *session, op);
+            expects_space |= !gives_way && self.evict_for(io, namespace, *session, op);
         }
         expects_space |= gc::orphans::expects_space(namespace, &self.admission.open_files, command);
         expects_space |= gives_way;
@@ -898,7 +900,6 @@ fn record_opens(
             vec![(attributes.ino, 0)]
         }
         (Op::StageFile(_) | Op::StageTree(_), Ok(OpReply::Entry { attributes, .. })) => {
-            open_files.note_staging(session);
             vec![(attributes.ino, 0)]
         }
         (Op::Fork(_) | Op::BeginSave(_), Ok(OpReply::Entry { attributes, .. }))

@@ -81,6 +81,13 @@ impl Leader {
         leader
     }
 
+    /// As with `revoke_after=4s` on all mounts.
+    fn shorten_grace_periods(&mut self) {
+        for session in Vec::from_iter(self.links.keys().copied()) {
+            self.call(session, Request::SetRevokeDelay(dfs_proto::level::Needs(4000))).unwrap();
+        }
+    }
+
     fn wall(&self) -> Timestamp {
         Timestamp { seconds: 1_000 + (self.now.0 / 1_000_000_000) as i64, nanos: 0 }
     }
@@ -623,6 +630,7 @@ fn recall_wait_ends_at_lease_expiry() {
 fn silent_writer_is_suspended_or_evicted_if_its_release_is_older() {
     for (level, error) in [(Level::OWN, Status::RightLost), (Level::new(24), Status::SessionGone)] {
         let mut leader = Leader::with(&[A, B]);
+        leader.shorten_grace_periods();
         leader.connect_at(A, level);
         let [file, other] = ["x", "y"].map(|name| leader.create(A, name, true).ino);
         let request = leader.send(B, Request::Query(Query::Attributes { ino: file }));

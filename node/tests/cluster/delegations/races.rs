@@ -271,6 +271,7 @@ fn deadlock_fails_only_one_waiter() {
 #[test]
 fn sync_does_not_evict_unresponsive_writer() {
     let mut leader = Leader::with(&[A, B]);
+    leader.shorten_grace_periods();
     let file = leader.create(A, "x", true);
     let sync = leader.send(B, Request::Query(Query::Sync(SyncStage::Begin)));
     assert_eq!(leader.recalls(A).len(), 1);

@@ -99,6 +99,7 @@ fn refused_reservations_do_not_shorten_the_wait_of_a_write() {
 #[test]
 fn silent_session_keeps_its_reservation_until_a_write_needs_it() {
     let mut leader = Leader::with(&[A, B]);
+    leader.shorten_grace_periods();
     let file = leader.create(B, "y", false);
     leader.reserve(A, u64::MAX);
     leader.advance_renewing(5 * limits::SESSION_LEASE, &[B]);

@@ -198,6 +198,7 @@ fn pending_quota_check_blocks_write_delegations() {
 #[test]
 fn removal_suspends_unresponsive_writer() {
     let (mut leader, directory) = with_directory(&[A, B]);
+    leader.shorten_grace_periods();
     leader.create_at(B, directory, "b");
     let inodes = leader.node.namespace().usage().inodes;
     let removal = leader.send_op(A, remove_tree("d"));
@@ -328,6 +329,7 @@ fn open_files_of_removed_fork_are_recalled_until_closed() {
 #[test]
 fn removed_fork_waits_a_minute_for_partitioned_session() {
     let (mut leader, source) = with_directory(&[A, B]);
+    leader.shorten_grace_periods();
     leader.op(A, create_in(source, "x", NewKind::File, false)).unwrap();
     leader.op(A, fork(source, "fork")).unwrap();
     let ino = ["fork", "x"].into_iter().fold(ROOT, |parent, text| {

@@ -76,6 +76,12 @@ impl Rewrites {
         self.running.iter().find(|(_, rewrite)| rewrite.call == call).map(|(ino, _)| *ino)
     }
 
+    /// Whether the write is part of a rewrite, or waits for one.
+    pub(crate) fn includes(&self, call: CallId) -> bool {
+        let running = self.running.values().flat_map(|rewrite| &rewrite.members);
+        running.chain(&self.waiting).any(|member| member.call == call)
+    }
+
     pub(crate) fn take_waiting(
         &mut self,
         is_taken: impl FnMut(&Member) -> bool,

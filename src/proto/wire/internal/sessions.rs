@@ -53,7 +53,7 @@ pub struct SessionReport {
     pub is_mount: bool,
     /// Whether its lease is valid.
     pub is_reachable: bool,
-    /// Time since its last renewal, or since this leader's election.
+    /// Time since its last renewal, as far as this leader knows.
     pub silent_ms: u64,
     /// `None` if the client has not reached this leader.
     pub origin: Option<ClientOrigin>,

@@ -119,6 +119,7 @@ impl Namespace {
             }
             self.store.put(Key::Inode(ino), None);
             self.header.partly_freed.0.remove(&ino);
+            self.header.staged.0.remove(&ino);
             self.store.put_writer(ino, None);
             self.store.put_locks(ino, None);
             visits += 1;

@@ -5,7 +5,9 @@
 //! cluster is therefore no reason by itself: a request must keep being refused, and the evictions
 //! must free enough for it. Only a client with no buffers or locks, typically a killed command, is
 //! evicted as a precaution. If such a client can reconnect, it is evicted even without a shortage.
-//! So is one that has hung up during an atomic write, whose data no user can see or remove.
+//! So is one that has gone silent during an atomic write, whose data no user can see or remove.
+//!
+//! Each session first gets its [grace period](crate::node::leader::coherence::silent_holders).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +18,14 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::namespace::{Op, WriteIf};
 
 use super::open_files::OpenFiles;
 use crate::namespace::{Namespace, Session};
 use crate::node::io::Io;
 use crate::node::leader::coherence::leases::{LEASE_EXPIRES_AFTER, Leases};
+use crate::node::leader::coherence::silent_holders::Need;
 
 /// No session is evicted before it has been silent for this long.
 pub const SILENCE_MIN: Duration = LEASE_EXPIRES_AFTER.saturating_mul(2);
@@ -73,29 +77,40 @@ impl Evictions {
     /// room for it, so that its client should retry.
     pub fn on_refusal(
         &mut self,
-        now: Time,
+        io: &mut Io,
         namespace: &Namespace,
-        leases: &Leases,
+        leases: &mut Leases,
         open_files: &OpenFiles,
         requester: SessionId,
         op: &Op,
     ) -> bool {
-        let sessions = namespace.sessions().map(|(session, _)| session);
-        let silent: Sessions =
-            sessions.filter(|it| leases.may_revoke(now, namespace, *it)).collect();
+        let now = io.now;
+        let sessions = || namespace.sessions().map(|(session, _)| session);
+        let revocable: Sessions =
+            sessions().filter(|it| leases.may_revoke(io, namespace, *it)).collect();
+        let has_default_grace =
+            |it: &SessionId| leases.is_expired(now, *it) && namespace.revoke_delay(*it).is_none();
+        let silent = &sessions().filter(has_default_grace).collect::<Sessions>() | &revocable;
         // No application waits for the compaction of small files.
         if silent.is_empty() || matches!(op, Op::CompactFiles(_)) {
             return false;
         }
+
         let missing = needed_bytes(namespace, op).saturating_sub(namespace.spare_for_new());
-        let Some(victims) = choose(holdings(namespace, open_files, &silent), missing) else {
+        let choose_from = |sessions| choose(holdings(namespace, open_files, sessions), missing);
+        let Some(victims) = choose_from(&revocable).or_else(|| choose_from(&silent)) else {
             tracing::debug!(%requester, missing, "evicting silent sessions would not free enough");
             return false;
         };
+
         let refusals = self.refusals.entry(requester).or_insert(Refusals { first: now, last: now });
         refusals.last = now;
         // Responsive sessions and garbage collection get the first chance to free the space.
-        if now.since(refusals.first) >= limits::SPACE_ASK_TIME {
+        let mut is_due = now.since(refusals.first) >= limits::SPACE_ASK_TIME;
+        for &victim in &victims {
+            is_due &= leases.arbitrate(io, namespace, victim, requester, Need::Space);
+        }
+        if is_due {
             tracing::debug!(%requester, missing, ?victims, "silent sessions hold needed space");
             self.in_the_way.extend(victims);
         }
@@ -118,22 +133,30 @@ impl Evictions {
         let is_crowded = namespace.sessions().len() > limits::SESSIONS_MAX / 2;
         let needs_garbage_freed = namespace.orphans().next().is_some()
             && namespace.space().used > namespace.nominal_capacity() / 10 * 9;
-        let is_due = |(session, record): &(SessionId, &Session)| {
+
+        let is_due = |&(session, record): &(SessionId, &Session)| {
+            if leases.silence(now, session) <= SILENCE_MIN {
+                return false;
+            }
+            if in_the_way.contains(&session) {
+                return true;
+            }
+
             // Such a client has acknowledged nothing that an eviction would lose.
-            let is_stateless = || !record.is_caching && namespace.lock_count(*session) == 0;
-            let may_hold_space = self.memory != ChunkMemory::Ample
-                || needs_garbage_freed && !open_files.has_reclaimed(*session);
-            let has_left_staged = open_files.has_staged(*session)
-                && !io.is_connected(*session)
-                && open_files.opened_by(*session).any(|ino| namespace.is_orphan(ino));
-            let is_wanted = is_clogged
-                || is_crowded
-                || in_the_way.contains(session)
-                || (may_hold_space || has_left_staged || namespace.is_reconnecting(*session))
-                    && is_stateless();
-            is_wanted
-                && leases.silence(now, *session) > SILENCE_MIN
-                && leases.may_revoke(now, namespace, *session)
+            let is_stateless = !record.is_caching && namespace.lock_count(session) == 0;
+            let delays_garbage = needs_garbage_freed && !open_files.has_reclaimed(session);
+            let may_hold_space = self.memory != ChunkMemory::Ample || delays_garbage;
+            let is_cheap = is_stateless && (may_hold_space || namespace.is_reconnecting(session));
+            let has_staged = if namespace.level() >= PATIENCE_SINCE {
+                namespace.has_staged(session)
+            } else {
+                is_stateless
+                    && io.absent_clients.has_exited(now, session)
+                    && open_files.opened_by(session).any(|ino| namespace.is_orphan(ino))
+            };
+
+            let is_wanted = is_clogged || is_crowded || is_cheap || has_staged;
+            is_wanted && leases.may_revoke(io, namespace, session)
         };
         namespace.sessions().filter(is_due).map(|(session, _)| session).collect()
     }

@@ -30,6 +30,7 @@ use crate::namespace::{Command, Namespace, SessionState, WorkItem, owner_of};
 use crate::node::io::{Io, ReplyTo};
 use crate::node::leader::coherence::caching::revoke;
 use crate::node::leader::coherence::leases::Leases;
+use crate::node::leader::coherence::silent_holders::Need;
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 
@@ -130,7 +131,8 @@ impl LockQueues {
         let is_other = |holder: LockOwner| holder.kind == lock.kind && holder.session != session;
         // The session's own delegation is usually returned by the preceding log entry.
         let must_retry = is_recalling && namespace.lock_delegations(ino).any(is_other);
-        revoke_expired_locks(io, metadata, leases, ino, owner, lock.range, mode);
+        let wanted = Wanted { ino, owner, range: lock.range, mode };
+        revoke_expired_locks(io, metadata, leases, wanted, lock.wait);
         if must_retry && lock.wait == LockWait::Never {
             metadata.fail(io, reply_to, Status::Busy);
             return false;
@@ -182,7 +184,8 @@ impl LockQueues {
             )
             && self.recall(io, namespace, ino, is_other);
         if is_delayed {
-            revoke_expired_locks(io, metadata, leases, ino, owner, range, mode);
+            let wanted = Wanted { ino, owner, range, mode };
+            revoke_expired_locks(io, metadata, leases, wanted, LockWait::Never);
         }
         is_delayed
     }
@@ -263,7 +266,8 @@ impl LockQueues {
             self.changed.insert(ino);
             for waiter in self.queues.get(&ino).into_iter().flatten().take(CHECKED_WAITERS) {
                 let Waiter { owner, range, mode, .. } = *waiter;
-                revoke_expired_locks(io, metadata, leases, ino, owner, range, mode);
+                let wanted = Wanted { ino, owner, range, mode };
+                revoke_expired_locks(io, metadata, leases, wanted, LockWait::Always);
             }
         }
         let is_blocked =
@@ -287,33 +291,42 @@ impl LockQueues {
     }
 }
 
-/// Revokes the locks of expired sessions that block the request. The revocations come before the
-/// request in the log.
-fn revoke_expired_locks(
-    io: &Io,
-    metadata: &mut MetadataStore,
-    leases: &mut Leases,
+/// A lock that a client requests or tests for.
+struct Wanted {
     ino: InodeId,
     owner: LockOwner,
     range: LockRange,
     mode: LockMode,
+}
+
+/// Revokes the locks of silent sessions that block the request, once their grace period is over.
+/// The revocations come before the request in the log.
+fn revoke_expired_locks(
+    io: &mut Io,
+    metadata: &mut MetadataStore,
+    leases: &mut Leases,
+    Wanted { ino, owner, range, mode }: Wanted,
+    wait: LockWait,
 ) {
-    let blocking: BTreeSet<SessionId> = metadata
-        .namespace
-        .lock_blockers(ino, owner, range, mode)
-        .map(|lock| lock.owner)
-        .filter(|held| {
-            held.session != owner.session || !metadata.namespace.is_lock_delegation(*held)
-        })
-        .map(|held| held.session)
-        .collect();
-    for session in blocking {
-        let existing = metadata.namespace.session(session);
-        if existing.is_some_and(|existing| existing.state == SessionState::Expired)
-            && leases.may_revoke(io.now, &metadata.namespace, session)
-        {
-            revoke(io, metadata, leases, session, vec![ino]);
+    let namespace = &metadata.namespace;
+    let mut losers = BTreeSet::new();
+    for held in namespace.lock_blockers(ino, owner, range, mode).map(|lock| lock.owner) {
+        let is_delegation = namespace.is_lock_delegation(held);
+        let is_own_delegation = is_delegation && held.session == owner.session;
+        let state = namespace.session(held.session).map(|record| record.state);
+        if is_own_delegation || state != Some(SessionState::Expired) {
+            continue;
         }
+
+        let may_time_out = is_delegation && wait == LockWait::Never;
+        let need = if may_time_out { Need::Inode } else { Need::Lock };
+        if leases.arbitrate(io, namespace, held.session, owner.session, need) {
+            losers.insert(held.session);
+        }
+    }
+
+    for session in losers {
+        revoke(io, metadata, leases, session, vec![ino]);
     }
 }
 

@@ -37,8 +37,6 @@ struct SessionFiles {
     /// Whether the session has opened an inode without being recorded, see
     /// [`OpenFiles::unrecorded`].
     is_unrecorded: bool,
-    /// Whether the session has begun an atomic write under this leader.
-    has_staged: bool,
 }
 
 /// The open files of all sessions.
@@ -75,14 +73,6 @@ impl OpenFiles {
     /// Registers a session opened in this term, which has nothing to reclaim.
     pub fn begin(&mut self, session: SessionId) {
         self.sessions.entry(session).or_default().has_reclaimed = true;
-    }
-
-    pub(crate) fn note_staging(&mut self, session: SessionId) {
-        self.sessions.entry(session).or_default().has_staged = true;
-    }
-
-    pub(crate) fn has_staged(&self, session: SessionId) -> bool {
-        self.sessions.get(&session).is_some_and(|files| files.has_staged)
     }
 
     /// Whether the session has reclaimed its open files.

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::level::{Level, Since};
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
-use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::patience::AwaitedClient;
 use dfs_proto::wire::internal::sessions::{
     ClientDescription, ClientOrigin, HeldLock, RemovedFiles, SessionReport,
 };
@@ -22,6 +22,8 @@ use crate::node::leader::coherence::leases::Leases;
 const SAFE_MOUNTS_SINCE: Level = Level::new(25);
 /// Maximum number of locks per session in a list of all sessions.
 const LISTED_LOCKS_MAX: usize = 16;
+/// A status report names this many awaited clients.
+const AWAITED_REPORTED: usize = 16;
 /// Maximum number of locks that one list visits, and of directory entries for their paths.
 const VISITS_MAX: usize = 1 << 16;
 
@@ -62,7 +64,7 @@ impl Roster {
     /// `ino`. An unresponsive session may have granted any under its write delegations.
     pub fn list(
         &self,
-        now: Time,
+        io: &Io,
         namespace: &Namespace,
         leases: &Leases,
         removed: Option<BTreeMap<SessionId, RemovedFiles>>,
@@ -74,28 +76,50 @@ impl Roster {
             None => first_locks(namespace),
         };
         let others = namespace.sessions().filter(|(session, _)| *session != requester);
-        let reports = others.filter_map(|(session, record)| {
-            let is_listed = ino.is_none()
-                || leases.is_expired(now, session)
-                    && namespace.written_by(session).next().is_some();
+        let reports = others.filter_map(|(session, _)| {
+            let is_silent_writer = leases.is_expired(io.now, session)
+                && namespace.written_by(session).next().is_some();
+            let is_listed = ino.is_none() || is_silent_writer;
             let locks = locks.remove(&session).or_else(|| is_listed.then(Vec::new))?;
-            Some(SessionReport {
-                client: (session.0 >> 32) as u32,
-                is_mount: record.is_caching,
-                // A new leader grants every session a lease, before it has heard from any.
-                is_reachable: record.state == SessionState::Open
-                    && self.origins.contains_key(&session)
-                    && !leases.is_expired(now, session),
-                silent_ms: leases.silence(now, session).as_millis() as u64,
-                origin: self.origins.get(&session).cloned(),
-                lock_count: namespace.lock_count(session),
-                locks,
-                removed: Since(
-                    removed.as_ref().map(|all| all.get(&session).copied().unwrap_or_default()),
-                ),
-            })
+            let removed =
+                removed.as_ref().map(|all| all.get(&session).copied().unwrap_or_default());
+            let report = self.report(io, namespace, leases, session)?;
+            Some(SessionReport { locks, removed: Since(removed), ..report })
         });
         reports.collect()
+    }
+
+    /// The silent clients that others are waiting for.
+    pub fn awaited(&self, io: &Io, namespace: &Namespace, leases: &Leases) -> Vec<AwaitedClient> {
+        let clients = leases.awaited(io.now).filter_map(|(session, left)| {
+            let session = self.report(io, namespace, leases, session)?;
+            Some(AwaitedClient { session, left_ms: left.as_millis() as u64 })
+        });
+        clients.take(AWAITED_REPORTED).collect()
+    }
+
+    /// Describes a session, without its locks and removed files.
+    fn report(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        leases: &Leases,
+        session: SessionId,
+    ) -> Option<SessionReport> {
+        let record = namespace.session(session)?;
+        Some(SessionReport {
+            client: (session.0 >> 32) as u32,
+            is_mount: record.is_caching,
+            // A new leader grants every session a lease, before it has heard from any.
+            is_reachable: record.state == SessionState::Open
+                && self.origins.contains_key(&session)
+                && !leases.is_expired(io.now, session),
+            silent_ms: leases.total_silence(io, session).as_millis() as u64,
+            origin: self.origins.get(&session).cloned(),
+            lock_count: namespace.lock_count(session),
+            locks: Vec::new(),
+            removed: Since(None),
+        })
     }
 }
 

@@ -51,6 +51,14 @@ pub fn renew(
     let has_progress =
         oldest_open_upload > record.oldest_open_upload || answered_below.0 > record.answered_below;
     caching.queue.remove_abandoned_ops(session, answered_below);
+
+    // A client that was away has had no chance to answer its recalls.
+    if !caching.leases.is_in_contact(io.now, session) {
+        let recalls = caching.queue.recalls.of_session(session);
+        caching.on_writeback_running(&metadata.namespace, session, &recalls, io.now);
+    }
+    caching.leases.on_renewal_request(io.now, session);
+
     // Do not extend the lease of a session that has not answered a recall in time.
     let is_overdue = caching.queue.recalls.is_overdue(io.now, session);
     // If the lease has already expired, the log may contain an unapplied entry that ends the
@@ -112,6 +120,9 @@ pub fn expire(
     for (session, record) in metadata.namespace.sessions() {
         let silence = caching.leases.silence(io.now, session);
         match record.state {
+            _ if silence > LEASE_EXPIRES_AFTER && caching.leases.is_canceled(session) => {
+                tasks.push((LeaderTask::Evict(session), Command::EndSession { session }))
+            }
             SessionState::Open if silence > LEASE_EXPIRES_AFTER => {
                 tasks.push((LeaderTask::Expire(session), Command::ExpireSession { session }))
             }

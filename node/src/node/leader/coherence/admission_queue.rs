@@ -476,11 +476,16 @@ impl AdmissionQueue {
         Some(recall)
     }
 
-    /// Returns the sessions that should now be told of progress on a recall. Their requests wait
-    /// for it, or are queued behind an operation that does.
+    /// Returns the sessions that should now be told of progress on a recall.
     pub fn take_progress(&mut self, now: Time) -> BTreeSet<SessionId> {
+        let waiters = self.recalls.take_progress(now);
+        self.sessions_behind(&waiters)
+    }
+
+    /// The sessions of these waiters, and of the operations that are queued behind them.
+    pub fn sessions_behind(&self, waiters: &BTreeSet<Waiter>) -> BTreeSet<SessionId> {
         let mut sessions = BTreeSet::new();
-        for waiter in self.recalls.take_progress(now) {
+        for &waiter in waiters {
             match waiter {
                 Waiter::Read(number) | Waiter::NonEvictingRead(number) => {
                     sessions.extend(self.blocked_reads.get(&number).map(|read| read.session))
@@ -496,6 +501,36 @@ impl AdmissionQueue {
             }
         }
         sessions
+    }
+
+    /// Removes the requests that have waited a while for this recall from a silent session. The
+    /// caller refuses them, and their clients retry. If they stayed queued for the whole grace
+    /// period, they would block requests that need nothing from that session, and their clients
+    /// would suspect the leader.
+    pub fn take_stalled_waiters(&mut self, now: Time, number: u64) -> Vec<ReplyTo> {
+        let waiters = self.recalls.get(number).map(|recall| recall.waiters.clone());
+        let is_due = |to: ReplyTo| now.since(to.received) >= limits::ATTEMPT_TIMEOUT / 2;
+
+        let mut stalled = Vec::new();
+        for waiter in waiters.unwrap_or_default() {
+            match waiter {
+                Waiter::Op(id) => {
+                    let Some(op) = self.ops.get(&id) else { continue };
+                    if op.command.is_some() && is_due(op.reply_to) {
+                        stalled.push(op.reply_to);
+                        self.cancel(id);
+                    }
+                }
+                Waiter::Read(read) => {
+                    if self.blocked_reads.get(&read).is_none_or(|read| is_due(read.reply_to)) {
+                        self.recalls.forget_read(number, read);
+                        stalled.extend(self.take_blocked_read(read).map(|read| read.reply_to));
+                    }
+                }
+                Waiter::NonEvictingRead(_) | Waiter::NonEvictingOp(_) => {}
+            }
+        }
+        stalled
     }
 
     /// Called when the session's lease expires. A pending recall would now get the session evicted,
@@ -527,13 +562,10 @@ impl AdmissionQueue {
     }
 
     /// Like [`Self::end_non_evicting_recalls`], for such waiters of the recalls that stay pending
-    /// during the session's revoke delay. Also forgets the reads that have timed out.
+    /// during the session's grace period.
     pub fn release_non_evicting_waiters(&mut self, session: SessionId) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
-            if let Some(&oldest) = self.blocked_reads.keys().next() {
-                self.recalls.forget_reads(number, oldest);
-            }
             for waiter in self.recalls.take_non_evicting_waiters(number) {
                 if let Waiter::NonEvictingRead(read) = waiter
                     && let Some(BlockedRead { query: Query::Sync(_), .. }) =

@@ -20,12 +20,13 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 use super::admission_queue::AdmissionQueue;
 use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
-use super::leases::Leases;
+use super::leases::{LEASE_EXPIRES_AFTER, Leases};
 use super::lock_set;
 use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter};
 use super::reclaims::PendingReclaims;
 use super::releases::Releases;
+use super::silent_holders::{Need, grace_period};
 use crate::namespace::{Command, Namespace, SUSPENSION_SINCE, Session, SessionState};
 use crate::node::config::InjectedBug;
 use crate::node::io::Io;
@@ -153,7 +154,7 @@ impl Caching {
             sessions.filter(|session| self.leases.is_expired(now, *session)).collect();
         silent.sort_unstable();
         silent.dedup();
-        let is_any_silent = !silent.is_empty();
+        let may_revoke = silent.iter().any(|it| self.leases.may_revoke(io, namespace, *it));
         for session in silent {
             self.void_delegations(namespace, session);
             items.retain(|(other, item)| {
@@ -173,7 +174,7 @@ impl Caching {
         }
         if waits {
             self.send_recalls(io);
-            if is_any_silent {
+            if may_revoke {
                 self.revoke_from_silent_sessions(io, metadata);
             }
         }
@@ -324,10 +325,31 @@ impl Caching {
         }
         self.queue.subtrees.requeue_waiting();
         self.send_recalls(io);
+        self.wait_for_fading_sessions(io, &metadata.namespace);
         self.revoke_from_silent_sessions(io, metadata);
     }
 
-    /// Revokes the write delegations that others wait for, if the holder's lease has expired.
+    /// On a failing network, stray messages can keep a holder's lease alive for longer than others'
+    /// calls would wait by themselves.
+    fn wait_for_fading_sessions(&self, io: &mut Io, namespace: &Namespace) {
+        let recalls = &self.queue.recalls;
+        for holder in recalls.sessions() {
+            let is_fading = !self.leases.is_in_contact(io.now, holder)
+                && !self.leases.is_expired(io.now, holder);
+            if !is_fading || namespace.revoke_delay(holder).is_some() {
+                continue;
+            }
+
+            for recall in recalls.of_session(holder).into_iter().filter_map(|it| recalls.get(it)) {
+                if recall.stalled_for(io.now) > LEASE_EXPIRES_AFTER {
+                    let waiters = self.queue.sessions_behind(&recall.waiters);
+                    waiters.into_iter().for_each(|waiter| io.ask_to_wait(waiter));
+                }
+            }
+        }
+    }
+
+    /// Handles the recalls from sessions whose lease has expired.
     fn revoke_from_silent_sessions(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let silent: Vec<SessionId> = self
             .queue
@@ -342,24 +364,47 @@ impl Caching {
             for read in self.queue.end_non_evicting_recalls(session) {
                 metadata.fail(io, read.reply_to, Status::SilentWriter);
             }
-            if !self.leases.may_revoke(io.now, &metadata.namespace, session) {
+            if !self.leases.may_revoke(io, &metadata.namespace, session) {
                 for read in self.queue.release_non_evicting_waiters(session) {
                     metadata.fail(io, read.reply_to, Status::SilentWriter);
                 }
-                continue;
             }
+
             for number in self.queue.recalls.of_session(session) {
-                let items =
-                    self.queue.recalls.get(number).into_iter().flat_map(|recall| &recall.items);
-                let inos = items.filter_map(|item| match item {
-                    Recall::Inode { ino, .. } => Some(*ino),
-                    Recall::Name { .. } => None,
-                });
-                let inos =
-                    inos.filter(|ino| metadata.namespace.writer(*ino) == Some(session)).collect();
-                revoke(io, metadata, &mut self.leases, session, inos);
+                self.revoke_or_wait(io, metadata, number);
             }
         }
+    }
+
+    /// Revokes the write delegations in a recall, unless its waiters sit out the grace period.
+    fn revoke_or_wait(&mut self, io: &mut Io, metadata: &mut MetadataStore, number: u64) {
+        let Some(recall) = self.queue.recalls.get(number) else { return };
+        let (namespace, holder) = (&metadata.namespace, recall.session);
+
+        // A client that is in contact but ignores the recall gets no default grace period.
+        let tolerance = if self.leases.is_in_contact(io.now, holder) {
+            namespace.revoke_delay(holder).unwrap_or_default()
+        } else {
+            grace_period(io, namespace, holder)
+        };
+        let is_ignored = recall.overdue_for(io.now) > tolerance;
+        let mut must_revoke = is_ignored || self.leases.may_revoke(io, namespace, holder);
+        for waiter in self.queue.sessions_behind(&recall.waiters) {
+            must_revoke |= self.leases.arbitrate(io, namespace, holder, waiter, Need::Inode);
+        }
+        if !must_revoke {
+            for reply_to in self.queue.take_stalled_waiters(io.now, number) {
+                metadata.fail(io, reply_to, Status::SilentWriter);
+            }
+            return;
+        }
+
+        let inos = recall.items.iter().filter_map(|item| match item {
+            Recall::Inode { ino, .. } => Some(*ino),
+            Recall::Name { .. } => None,
+        });
+        let inos = inos.filter(|ino| namespace.writer(*ino) == Some(holder)).collect();
+        revoke(io, metadata, &mut self.leases, holder, inos);
     }
 
     /// Called when the session acknowledges a recall.

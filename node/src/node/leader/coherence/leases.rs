@@ -9,14 +9,12 @@
 //! A leader also renews all leases after its own process was paused. [`limits::SESSION_LEASE`]
 //! explains why leases are not shorter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::SessionId;
-
-use crate::namespace::Namespace;
 
 /// The leader considers a lease expired this long after its last renewal. The client has stopped
 /// relying on the lease by then; see [`limits::SESSION_MARGIN`].
@@ -27,6 +25,13 @@ pub const LEASE_EXPIRES_AFTER: Duration =
 /// first.
 const GRACE_PERIOD_MIN: Duration = Duration::from_millis(2500);
 
+/// When others last asked for something that a silent session holds, and when they will get it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wait {
+    pub last_request: Time,
+    pub until: Time,
+}
+
 #[derive(Debug)]
 pub struct Leases {
     /// Every lease counts as renewed at this time, either after a pause or by an earlier leader.
@@ -34,13 +39,26 @@ pub struct Leases {
     renewed: BTreeMap<SessionId, Time>,
     /// Sessions whose end or suspension was proposed, and the last log index at that time.
     ending: BTreeMap<SessionId, u64>,
+    /// When each session last asked for a renewal, whether or not it got one.
+    asked: BTreeMap<SessionId, Time>,
+    /// See [`Leases::cancel`].
+    canceled: BTreeSet<SessionId>,
+    /// The latest wait for each session while it was silent.
+    pub(super) waits: BTreeMap<SessionId, Wait>,
 }
 
 impl Leases {
     /// `others_led_until` is the latest time at which an earlier leader may have renewed a lease.
     pub fn new(now: Time, others_led_until: Time) -> Self {
         let all_renewed = others_led_until.max(now + GRACE_PERIOD_MIN - LEASE_EXPIRES_AFTER);
-        Leases { all_renewed, renewed: BTreeMap::new(), ending: BTreeMap::new() }
+        Leases {
+            all_renewed,
+            renewed: BTreeMap::new(),
+            ending: BTreeMap::new(),
+            asked: BTreeMap::new(),
+            canceled: BTreeSet::new(),
+            waits: BTreeMap::new(),
+        }
     }
 
     /// Whether all leases granted by earlier leaders have expired.
@@ -51,15 +69,28 @@ impl Leases {
     /// Renews the lease as of `received`. Never shortens it: a newer renewal on another link may
     /// have been answered first, and the client relies on that reply.
     pub fn renew(&mut self, received: Time, session: SessionId) {
+        if self.is_canceled(session) {
+            return;
+        }
         let renewed = self.renewed.entry(session).or_default();
         *renewed = received.max(*renewed);
+    }
+
+    pub fn on_renewal_request(&mut self, now: Time, session: SessionId) {
+        self.asked.insert(session, now);
+    }
+
+    /// Whether the session's requests for a renewal arrive on time.
+    pub fn is_in_contact(&self, now: Time, session: SessionId) -> bool {
+        let asked = self.asked.get(&session);
+        asked.is_some_and(|at| now.since(*at) <= 2 * limits::SESSION_RENEW_INTERVAL)
     }
 
     /// Renews the lease implicitly, because the session sent an operation. Does nothing if no
     /// renewal is recorded for the session, since the session may not exist. Also does nothing if
     /// the lease has expired, since the leader may be about to end the session.
     pub fn renew_if_known(&mut self, now: Time, session: SessionId) {
-        if self.is_expired(now, session) {
+        if self.is_expired(now, session) || self.is_canceled(session) {
             return;
         }
         if let Some(renewed) = self.renewed.get_mut(&session) {
@@ -75,12 +106,27 @@ impl Leases {
     /// Whether an entry after `applied` may end or suspend the session. If so, the client must not
     /// get a lease, because others may change its cached data once that entry is applied.
     pub fn is_ending(&self, session: SessionId, applied: u64) -> bool {
-        self.ending.get(&session).is_some_and(|&index| applied < index)
+        self.is_canceled(session) || self.ending.get(&session).is_some_and(|&index| applied < index)
+    }
+
+    /// Stops renewing the lease, for `dfs evict`. The session ends only once the lease has expired,
+    /// because its client may use its cache until then.
+    pub fn cancel(&mut self, session: SessionId) {
+        if self.canceled.insert(session) {
+            tracing::warn!(%session, "evicting a session at an operator's request");
+        }
+    }
+
+    pub fn is_canceled(&self, session: SessionId) -> bool {
+        self.canceled.contains(&session)
     }
 
     pub fn end(&mut self, session: SessionId) {
         self.renewed.remove(&session);
         self.ending.remove(&session);
+        self.asked.remove(&session);
+        self.canceled.remove(&session);
+        self.waits.remove(&session);
     }
 
     /// Renews all leases. Called after this process was paused, because it received no renewals
@@ -97,12 +143,6 @@ impl Leases {
 
     pub fn is_expired(&self, now: Time, session: SessionId) -> bool {
         self.silence(now, session) > LEASE_EXPIRES_AFTER
-    }
-
-    /// Whether the session has been silent for long enough to lose locks and write delegations.
-    pub fn may_revoke(&self, now: Time, namespace: &Namespace, session: SessionId) -> bool {
-        self.is_expired(now, session)
-            && self.silence(now, session) > namespace.revoke_delay(session)
     }
 }
 

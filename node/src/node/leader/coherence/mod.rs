@@ -12,4 +12,5 @@ pub(crate) mod reaping;
 pub(crate) mod recalls;
 pub(crate) mod reclaims;
 pub(crate) mod releases;
+pub(crate) mod silent_holders;
 pub(crate) mod subtrees;

@@ -2,7 +2,8 @@
 //!
 //! **Deadlines.** A session that must first commit megabytes over a lossy network is slow, not
 //! dead, but it must not block others forever. If it does not complete a recall within one lease
-//! period, its lease is no longer renewed, and the delegation is revoked one period later. Each
+//! period, its lease is no longer renewed, and the delegation is revoked one period later, unless
+//! the session is [silent](super::silent_holders). Each
 //! commit of the recalled file restarts the deadline. For a write delegation, a lease renewal that
 //! reports writeback in progress also restarts the deadline, for up to two minutes after the last
 //! commit. The reason is that the session may have to commit all its other files first, which takes
@@ -19,6 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -81,6 +83,21 @@ pub struct PendingRecall {
     /// Whether only [`Waiter::NonEvictingOp`] waiters requested this recall, which then has no
     /// deadline.
     pub has_no_deadline: bool,
+}
+
+impl PendingRecall {
+    /// The time since the recall was sent, or since a recalled file was last committed.
+    pub fn stalled_for(&self, now: Time) -> Duration {
+        now.since(self.committed_at)
+    }
+
+    /// For how long the recall has been past its deadline.
+    pub fn overdue_for(&self, now: Time) -> Duration {
+        if self.has_no_deadline {
+            return Duration::ZERO;
+        }
+        now.since(self.progress_at + limits::SESSION_LEASE)
+    }
 }
 
 /// All pending recalls, and per-inode contention statistics.
@@ -300,13 +317,12 @@ impl Recalls {
         waiters
     }
 
-    /// Removes the reads below `oldest` from the recall's waiters, to which each retry adds one.
-    pub fn forget_reads(&mut self, number: u64, oldest: u64) {
-        let Some(recall) = self.pending.get_mut(&number) else { return };
-        let ended = recall.waiters.range(Waiter::Read(0)..Waiter::Read(oldest));
-        let ended = BTreeSet::from_iter(ended.copied());
-        ended.iter().for_each(|waiter| _ = recall.waiters.remove(waiter));
-        self.end_waits(&ended);
+    /// Removes a read from the recall's waiters. The recall stays pending.
+    pub fn forget_read(&mut self, number: u64, read: u64) {
+        let waiter = Waiter::Read(read);
+        if self.pending.get_mut(&number).is_some_and(|recall| recall.waiters.remove(&waiter)) {
+            self.end_waits(&BTreeSet::from([waiter]));
+        }
     }
 
     fn end_waits(&mut self, waiters: &BTreeSet<Waiter>) {
@@ -411,10 +427,7 @@ impl Recalls {
     /// than one lease period. The leader does not renew such a session's lease.
     pub fn is_overdue(&self, now: Time, session: SessionId) -> bool {
         let mut numbers = self.by_session.range((session, 0)..=(session, u64::MAX));
-        numbers.any(|(_, number)| {
-            let recall = &self.pending[number];
-            !recall.has_no_deadline && now.since(recall.progress_at) > limits::SESSION_LEASE
-        })
+        numbers.any(|(_, number)| !self.pending[number].overdue_for(now).is_zero())
     }
 
     /// Panics if the index does not match the recalls, or if too many inodes are counted.

@@ -79,6 +79,8 @@ pub struct Orphans {
     /// When [`Self::recall_open_shared_files`] runs next.
     next_open_check: Time,
     next_grace_check: Time,
+    /// Whether the responsive sessions have had time to reclaim.
+    are_earlier_leases_expired: bool,
 }
 
 impl Orphans {
@@ -150,10 +152,16 @@ impl Orphans {
             let is_new = self.inodes_before_term.as_ref().is_some_and(|last| last.precede(ino));
             let fills_quota =
                 || namespace.quota_of_removed(ino).is_some() && !is_small(namespace, ino);
-            (all_reclaimed || is_new)
+            // No name has ever led other sessions to a staged file.
+            let is_abandoned = self.are_earlier_leases_expired
+                && namespace
+                    .staged_by(ino)
+                    .is_some_and(|writer| namespace.session(writer).is_none());
+            (all_reclaimed || is_new || is_abandoned)
                 && !is_any_open(namespace, open_files, ino)
                 && (!self.grace_until.contains_key(&ino) || fills_quota())
-                && !self.partitioned.may_have_open(namespace, &caching.delegations, ino)
+                && (is_abandoned
+                    || !self.partitioned.may_have_open(namespace, &caching.delegations, ino))
                 && !caching.is_being_recalled(ino)
                 && !self.is_unanswered(namespace, ino)
                 && !namespace.quarantine.blocks(WorkItem::Reap(ino))
@@ -236,7 +244,8 @@ impl Orphans {
     ) {
         let namespace = &metadata.namespace;
         self.expire_graces(io.now, namespace);
-        self.partitioned.update(io.now, namespace, &caching.delegations, has_space(namespace));
+        self.partitioned.update(io, namespace, caching, has_space(namespace));
+        self.are_earlier_leases_expired = caching.leases.are_earlier_expired(io.now);
         if self.inodes_before_term.is_none()
             && metadata.leader_term().is_some_and(|term| metadata.applied_term >= term)
         {

@@ -10,10 +10,14 @@ use std::time::Duration;
 
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::patience::REVOKE_AFTER;
 
 use crate::namespace::{LastInodes, Namespace};
+use crate::node::io::Io;
+use crate::node::leader::coherence::caching::Caching;
 use crate::node::leader::coherence::delegations::DelegationTable;
 
+/// Even a mount that has exited gets this long, because its successor inherits its open files.
 const GRACE: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -36,11 +40,12 @@ impl PartitionedSessions {
     /// Starts and ends grace periods. Must be called before any orphan is freed.
     pub fn update(
         &mut self,
-        now: Time,
+        io: &Io,
         namespace: &Namespace,
-        delegations: &DelegationTable,
+        Caching { delegations, leases, .. }: &Caching,
         has_space: bool,
     ) {
+        let now = io.now;
         let mut last_inodes = None;
         let mut begin = || {
             let last_inodes = last_inodes.get_or_insert_with(|| Arc::new(namespace.last_inodes()));
@@ -49,7 +54,12 @@ impl PartitionedSessions {
         let mut before = std::mem::take(&mut self.sessions);
         for session in delegations.voided_sessions() {
             let grace = before.remove(&session).unwrap_or_else(&mut begin);
-            self.sessions.insert(session, grace.filter(|grace| now < grace.until));
+            let may_return = !leases.may_revoke(io, namespace, session);
+            let is_running = |grace: &Grace| {
+                let extension = if may_return { REVOKE_AFTER - GRACE } else { Duration::ZERO };
+                now < grace.until + extension
+            };
+            self.sessions.insert(session, grace.filter(is_running));
         }
         self.has_space = has_space;
     }

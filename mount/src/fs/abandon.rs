@@ -1,0 +1,46 @@
+//! Ends a request whose program should wait no longer, usually because it has been killed.
+//!
+//! Each wait ends as it would at its deadline, so no other part needs to know about signals.
+
+use dfs_client::internal::{begin_exit, time_out};
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+
+use super::Fs;
+use super::call_owner::CallOwner;
+use super::mmap::barriers::Blocked;
+use super::requests::Reply;
+
+impl Fs {
+    /// See [`begin_exit`].
+    pub(crate) fn begin_exit(&mut self, now: Time) {
+        begin_exit(&mut self.core, now);
+    }
+
+    /// Ends the request's current wait. Another may follow, so the driver repeats this until it has
+    /// the reply.
+    pub(crate) fn abandon(&mut self, now: Time, request: u64) {
+        // A writeback carries stores of any program.
+        if self.writebacks.get(request).is_some() {
+            return;
+        }
+
+        let ids = self.translator.abandon(request).into_iter();
+        let others = [
+            CallOwner::Reservation { request },
+            CallOwner::Grant { request },
+            CallOwner::NameCheck { request },
+        ];
+        for owner in ids.map(|id| CallOwner::Translator { id }).chain(others) {
+            time_out(&mut self.core, now, owner.token());
+        }
+
+        self.kernel_cache.expire_held_reply(now, request);
+        match self.barriers.take_abandoned(request) {
+            Some(Blocked::Grant { .. }) => self.end_grant(now, request, Some(Status::TimedOut)),
+            Some(_) => self.send_reply(now, request, Reply::Error(Status::TimedOut)),
+            None => {}
+        }
+        self.on_deadline(now);
+    }
+}

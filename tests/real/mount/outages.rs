@@ -1,0 +1,86 @@
+//! Programs wait for a silent cluster or mount, unless they are killed or that mount is evicted.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use dfs_test_support::{Cluster, Mount, require, send_signal, two_mounts, wait_child, wait_until};
+
+/// Far below the time for which a mount waits.
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+/// Runs `setup` in a shell, which continues with `rest` after [`proceed`].
+fn prepare(mount: &Mount, setup: &str, rest: &str) -> Child {
+    let mut shell = Command::new("bash");
+    shell
+        .args(["-ec", &format!("ulimit -c 0; {setup}; echo; read; {rest}")])
+        .current_dir(mount.path());
+    let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    child
+}
+
+fn proceed(child: &mut Child) {
+    writeln!(child.stdin.take().unwrap()).unwrap();
+}
+
+#[test]
+fn programs_outlast_an_outage_unless_they_are_killed() {
+    require!(Fuse, UtilLinux);
+    let cluster = Cluster::start(1);
+    cluster.dfs_input(&["put", "-", "/data"], &vec![1; 1 << 20]).ok();
+    let mount = Mount::new(&cluster);
+    let mut job = prepare(&mount, "trap : USR1; exec 3>log", "echo kept >&3; test -e data");
+    let mut victims = [
+        (libc::SIGKILL, "exec 3<data", "read -N 9 <&3"),
+        (libc::SIGTERM, "exec 3>>locked; flock 3", "echo lost >&3"),
+        (libc::SIGUSR2, "mkdir in; cd in", "exec mkdir new"),
+        (libc::SIGABRT, ":", "exec ls"),
+    ]
+    .map(|(signal, setup, rest)| (signal, prepare(&mount, setup, rest)));
+
+    cluster.nodes[0].pause();
+    wait_until(TIMEOUT, "the log reports the wait", || {
+        mount.log_text().contains("calls are waiting")
+    });
+    victims.iter_mut().map(|(_, child)| child).chain([&mut job]).for_each(proceed);
+    let mut df = Command::new("df").arg(mount.path()).spawn().unwrap();
+    assert!(!wait_child(&mut df, TIMEOUT, "df").success());
+
+    send_signal(job.id(), libc::SIGUSR1);
+    for (signal, child) in &mut victims {
+        send_signal(child.id(), *signal);
+        assert_eq!(wait_child(child, TIMEOUT, "a killed program").signal(), Some(*signal));
+    }
+
+    cluster.nodes[0].resume();
+    assert!(wait_child(&mut job, TIMEOUT, "the job").success());
+    assert_eq!(cluster.dfs(&["cat", "/log"]).text(), "kept\n");
+    wait_until(TIMEOUT, "the log reports its end", || mount.log_text().contains("responds again"));
+}
+
+#[test]
+fn eviction_ends_the_wait_for_a_silent_mount() {
+    require!(Fuse);
+    let (cluster, silent, other) = two_mounts();
+    let mut reader = prepare(&other, ":", "exec ls job");
+    fs::create_dir(silent.path().join("job")).unwrap();
+    (0..20).for_each(|n| fs::write(silent.path().join(format!("job/{n}")), "data").unwrap());
+
+    silent.signal(libc::SIGSTOP);
+    proceed(&mut reader);
+    let awaited = || cluster.dfs_json(&["status"])["waiting_for"][0].clone();
+    wait_until(TIMEOUT, "the status names the mount", || awaited()["pid"] == silent.pid());
+    let client = awaited()["client"].as_str().unwrap().to_string();
+    assert!(cluster.dfs(&["status"]).text().contains(&format!("dfs evict {client}")));
+
+    fs::write(other.path().join("unrelated"), "data").unwrap();
+    assert!(cluster.dfs(&["evict", "no-such-host"]).failed().contains("dfs sessions"));
+    assert!(reader.try_wait().unwrap().is_none());
+
+    assert!(cluster.dfs(&["evict", &client]).text().contains(&client));
+    assert!(wait_child(&mut reader, TIMEOUT, "the reader").success());
+    silent.signal(libc::SIGCONT);
+}
