@@ -120,7 +120,7 @@ impl Subtrees {
                 return Ok(true);
             }
             Request::Rename { from_name, to_name, mode, .. } => {
-                let names = [from_name.clone(), to_name.clone()];
+                let names = [&from_name[..], &to_name[..]];
                 self.rename_guard.begin_rename(token, names, *mode)?;
                 return Ok(false);
             }
