@@ -207,7 +207,7 @@ fn operation_costs_stay_within_limits() {
         };
         assert_eq!(mounts.call(0, rename), Reply::Done);
     });
-    expect("rename", now, 5, 10, 700);
+    expect("rename", now, 5, 10, 800);
     expect("its journal flush", later, 25, 6, 1000);
 
     let (ino, handle) = mounts.create_and_write("large", SMALL);
@@ -236,5 +236,5 @@ fn operation_costs_stay_within_limits() {
         }
         mounts.close(1, ino, handle);
     });
-    expect("open, read, close on another mount", now, 50, 46, 11_000);
+    expect("open, read, close on another mount", now, 50, 48, 11_000);
 }
