@@ -242,6 +242,7 @@ fn new_leader_replies_to_logged_operation() {
 fn no_lease_while_revocation_is_pending() {
     for has_lock in [false, true] {
         let (mut world, ino) = two_caching_sessions(37);
+        world.call(Request::SetRevokeDelay(dfs_proto::level::Needs(4000))).unwrap();
         let exclusive = lock(ino, 0, Some(LockMode::Exclusive));
         let (taken, wanted) = if has_lock {
             (exclusive.clone(), world.request(exclusive))
