@@ -10,6 +10,7 @@ use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ROOT};
+use dfs_proto::wire::internal::patience::REVOKE_AFTER;
 use dfs_proto::wire::namespace::{NewKind, Op, Query, SetAttributes};
 
 use crate::calls::{create, create_delegated, name, write};
@@ -170,7 +171,7 @@ pub fn partition_leader_and_client(plan: Plan, bug: Option<InjectedBug>) {
 }
 
 /// Every call waits for the election. Only calls that need something the dead client may have
-/// cached or written also wait for its lease to expire.
+/// cached also wait for its lease to expire, or for its grace period if it may have written it.
 #[test]
 fn only_conflicting_calls_wait_for_dead_client() {
     const SLACK: Duration = Duration::from_millis(500);
@@ -185,13 +186,13 @@ fn only_conflicting_calls_wait_for_dead_client() {
             let Timeline { elected, answered } =
                 leader_and_client_lose_power(Plan::basic(seed), action);
             println!("seed {seed}: elected after {elected:?}, {action:?} done after {answered:?}");
+            let expired = lease.max(elected + report_time);
             let latest = SLACK
                 + match action {
                     Action::Sync | Action::Truncate => elected,
                     Action::CreateInUncached => elected.max(noticed) + SLACK,
-                    Action::CreateInCached | Action::ReadDirty => {
-                        lease.max(elected + report_time) + SLACK
-                    }
+                    Action::CreateInCached => expired + SLACK,
+                    Action::ReadDirty => expired + (REVOKE_AFTER - lease) + SLACK,
                 };
             assert!(answered < latest, "{action:?} was done after {answered:?}");
             let waits_for_lease = matches!(action, Action::CreateInCached | Action::ReadDirty);

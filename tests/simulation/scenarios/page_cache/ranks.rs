@@ -293,7 +293,7 @@ fn stores_outlast_an_outage_that_fails_their_sync() {
             return Verdict::Correct;
         }
         failed_syncs.update(|count| count + 1);
-        assert!(run.world.now - began < 11 * SECOND, "{} ns", run.world.now - began);
+        assert!(run.world.now - began < 121 * SECOND, "{} ns", run.world.now - began);
         run.run_for(40 * SECOND);
         (0..3).for_each(|node| run.world.unblock(host, node));
         run.run_for(15 * SECOND);
