@@ -15,7 +15,7 @@ const EARLY_RELEASED_LEVELS: [u16; 2] = [12, 22];
 const EVERY_LEVEL_RELEASED_SINCE: u16 = 24;
 pub const LAST_RELEASE: Level = Level::new(Level::OWN.number() - 1);
 /// Regression seeds, of these plans and of the operator, keep the level at which they found their
-/// bug. All other seeds draw anew with each release.
+/// bug. Other seeds may get a different level in each release.
 const PINNED_LEVELS: [(u64, u16); 4] = [(5857, 14), (101_643, 25), (200_514, 26), (40_009_914, 24)];
 /// Levels of commits between releases, which must be upgradable too. Level 13 was never in use.
 const INTERMEDIATE_LEVELS: [u16; 9] = [14, 15, 16, 17, 18, 19, 20, 21, 23];
