@@ -22,7 +22,6 @@ use super::mounting::{self, Mount, print_notice};
 use super::signals::Signal;
 use super::{dependencies, earlier_sessions};
 use crate::fs::handover::Predecessor;
-use crate::fs::stores::dirty_limit;
 use crate::fuse::handshake::Negotiated;
 use crate::fuse::notifier::Notifier;
 use crate::fuse::own_mount::OwnMount;
@@ -107,7 +106,6 @@ impl Attachment<'_> {
         });
         session.resume();
         mount.set_read_ahead();
-        mount.set_dirty_limit(dirty_limit(dfs_runtime::options::cache_memory(self.args.cache)));
         mounting::await_root_permissions(&self.args.point);
         let watchdog = watchdog.ok().flatten();
         Ok(ActiveMount { mount, session, shared, watchdog, predecessor: None })

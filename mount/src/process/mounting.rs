@@ -31,6 +31,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use nix::unistd::{geteuid, getgid, getuid};
 
+use super::dirty_limit::DirtyLimit;
 use crate::fuse::notifier;
 use crate::process::args::{KERNEL_FLAGS, MountOptions, NOSUID_NODEV};
 use crate::process::dead_mount::{self, MountState};
@@ -379,10 +380,8 @@ impl Mount {
         fs::write(path, (bytes >> 10).to_string())
     }
 
-    pub(super) fn set_dirty_limit(&self, bytes: u64) {
-        if let Err(error) = super::dirty_limit::set(&self.device.to_string(), bytes) {
-            tracing::debug!(%error, "could not set the limit on dirty pages");
-        }
+    pub(super) fn dirty_limit(&self, bytes: u64) -> DirtyLimit {
+        DirtyLimit::new(&self.device.to_string(), bytes)
     }
 
     fn unmount_by_helper(&self, top_path: &Path) -> Result<Unmounted, String> {

@@ -40,10 +40,10 @@ use dfs_runtime::timeout::Timeout;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{getegid, geteuid};
 
-use crate::fs::Fs;
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::Context;
 use crate::fs::translate::{HasPrivilege, Identify, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
+use crate::fs::{Fs, stores};
 use crate::fuse::cluster_attribute;
 use crate::fuse::long_waits;
 use crate::fuse::remote::Remote;
@@ -553,6 +553,9 @@ impl MountProcess {
         let guard_check = tick(GUARD_CHECK_INTERVAL);
         let decay = tick(DECAY_INTERVAL);
         let ended = mounted.session.ended.clone();
+        let cache_bytes = dfs_runtime::options::cache_memory(args.cache);
+        let mut dirty_limit = mounted.mount.dirty_limit(stores::dirty_limit(cache_bytes));
+        dirty_limit.adjust();
         let callers = mounted.shared.as_ref().map_or_else(never, |shared| shared.callers.clone());
         if let Some(reason) = map.why_degraded() {
             tracing::warn!(reason, "the cluster is degraded");
@@ -581,6 +584,7 @@ impl MountProcess {
                 }
                 recv(decay) -> _ => {
                     return_idle_memory();
+                    dirty_limit.adjust();
                     if is_shutting_down != systemd::is_shutting_down() {
                         is_shutting_down = !is_shutting_down;
                         systemd::report_shutdown(remote, &args.point, is_shutting_down);
