@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use super::network::Host;
 
-const SHORT_BYTES: u64 = 256 << 10;
+pub const SHORT_BYTES: u64 = 256 << 10;
 
 /// One direction of a link.
 #[derive(Clone, Copy, Default)]
@@ -20,6 +20,9 @@ pub struct Wire {
 #[derive(Default)]
 pub struct Links {
     pub ns_per_byte: u64,
+    /// Whether connections take turns, one long frame at a time. Otherwise a connection's whole
+    /// backlog precedes the later frames of the others, which TCP would not starve like that.
+    pub is_fair: bool,
     /// Hosts that are processes on the machine of another host.
     pub guests: BTreeMap<Host, Host>,
     pub outgoing: BTreeMap<Host, Wire>,

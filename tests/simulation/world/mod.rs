@@ -53,6 +53,8 @@ enum Event {
     DialTimeout(ConnectionId),
     /// A message reaches this end of the connection.
     Arrive(ConnectionId, usize, Arrival),
+    /// A long frame has crossed a fair link to this end.
+    NextTurn(ConnectionId, usize),
     /// If a partition still delays messages to this end, the connection is lost.
     StallCheck(ConnectionId, usize),
     /// The dialer may notice that the connection is dead.
@@ -627,6 +629,12 @@ impl World {
                 }
             }
             Event::Arrive(id, end, arrival) => self.deliver(id, end, arrival),
+            Event::NextTurn(id, to) => {
+                let Some(connection) = self.network.connections.get_mut(&id) else { return };
+                for (arrival, size) in connection.ends[to].backlog.take().unwrap_or_default() {
+                    self.transmit(id, to, arrival, size);
+                }
+            }
             Event::StallCheck(id, end) => {
                 let stalled = self
                     .network
@@ -649,7 +657,7 @@ impl World {
             self.network.connections.get(id).map(|one| one.ends[end].pid)
         };
         match event {
-            Event::Wake(_) | Event::Timer(_) | Event::DialAgain(_) => None,
+            Event::Wake(_) | Event::Timer(_) | Event::DialAgain(_) | Event::NextTurn(..) => None,
             Event::Dial(id) => end(id, 1),
             Event::DialTimeout(id) | Event::LivenessCheck(id) => end(id, 0),
             Event::Arrive(id, to, _) | Event::Duplicate(id, to, _) => end(id, *to),
@@ -914,8 +922,7 @@ impl World {
         let is_first = there.stalled.is_empty();
         let passes = connection.dead.is_none() && self.network.passes(here.host, there.host, size);
         if runs && is_first && passes {
-            let at = self.network.arrival_time(self.now, id, to, size);
-            return self.schedule(at, Event::Arrive(id, to, arrival));
+            return self.transmit(id, to, arrival, size);
         }
         if let Some(connection) = self.network.connections.get_mut(&id) {
             connection.ends[to].stalled.push_back(arrival);
@@ -925,6 +932,22 @@ impl World {
                 self.now + limits::SEND_STALL_TIMEOUT.as_nanos() as u64,
                 Event::StallCheck(id, to),
             );
+        }
+    }
+
+    fn transmit(&mut self, id: ConnectionId, to: usize, arrival: Arrival, size: usize) {
+        let is_fair = self.network.shared.as_ref().is_some_and(|links| links.is_fair);
+        let Some(connection) = self.network.connections.get_mut(&id) else { return };
+        if let Some(backlog) = &mut connection.ends[to].backlog {
+            return backlog.push_back((arrival, size));
+        }
+
+        let ends_turn = is_fair && size as u64 > links::SHORT_BYTES;
+        connection.ends[to].backlog = ends_turn.then(VecDeque::new);
+        let at = self.network.arrival_time(self.now, id, to, size);
+        self.schedule(at, Event::Arrive(id, to, arrival));
+        if ends_turn {
+            self.schedule(at, Event::NextTurn(id, to));
         }
     }
 

@@ -53,6 +53,8 @@ pub struct End {
     /// Messages to this end that TCP keeps retransmitting, because of a partition or because the
     /// machine is off.
     pub stalled: VecDeque<Arrival>,
+    /// While a long frame crosses a fair link to this end: the messages behind it, and their sizes.
+    pub backlog: Option<VecDeque<(Arrival, usize)>>,
 }
 
 /// A connection from `ends[0]` (the dialer) to `ends[1]` (the acceptor).
@@ -136,6 +138,7 @@ impl Network {
             state: EndState::Opening,
             last_arrival: 0,
             stalled: VecDeque::new(),
+            backlog: None,
         };
         let ends = [end(dialer.0, dialer.1, dialer.2), end(acceptor.0, acceptor.1, incoming)];
         self.links.insert((dialer.0, dialer.2), (id, 0));

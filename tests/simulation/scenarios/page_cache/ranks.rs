@@ -28,7 +28,7 @@ use crate::world::network::Pid;
 
 const MIB: u64 = 1 << 20;
 
-async fn map_array(kernel: &Kernel) -> Result<(OpenFile, Mapping), Status> {
+pub async fn map_array(kernel: &Kernel) -> Result<(OpenFile, Mapping), Status> {
     let file = open(kernel, "array", O_RDWR).await?;
     Ok((file, kernel.map(file).await.expect("a mapping")))
 }
@@ -196,9 +196,6 @@ fn calls_wait_for_a_holder_that_makes_progress() {
     for_seeds(2, |seed, linux, _| {
         // These seeds let mounts buffer.
         let (mut run, [holder, waiter]) = start(1 + 6 * seed, linux);
-        // Connect to all nodes. A new connection sends its whole backlog at once, and the modeled
-        // link, unlike TCP, would starve the other connections meanwhile.
-        create_with(&mut run, holder, "other", &Random::new(!seed).bytes(12 * MIB as usize));
         create_file(&mut run, holder, "array");
         let mut expected = Random::new(seed).bytes(LENGTH as usize);
         let own = run_job(&mut run, holder, async |kernel| {
@@ -208,7 +205,8 @@ fn calls_wait_for_a_holder_that_makes_progress() {
             }
             Ok(file)
         });
-        run.world.network.shared = Some(Links { ns_per_byte: 330, ..Links::default() });
+        run.world.network.shared =
+            Some(Links { ns_per_byte: 330, is_fair: true, ..Links::default() });
         let data = expected.clone();
         run_job(&mut run, holder, async move |kernel| {
             for (at, piece) in (0..).step_by(MIB as usize).zip(data.chunks(MIB as usize)) {
