@@ -67,6 +67,11 @@ pub fn recover(fs: &mut Fs, now: Time, file: &[u8]) {
     _ = fs.inherit(now, Ledger::load(file), Predecessor::Dead);
 }
 
+/// The files whose stores the mount has accepted in the belief that other mounts wait for them.
+pub fn files_with_covered_stores(fs: &Fs) -> Vec<InodeId> {
+    fs.files_with_covered_stores().collect()
+}
+
 /// The current session's client.
 pub fn client(fs: &Fs) -> &dfs_client::Core {
     fs.client()

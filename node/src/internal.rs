@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use dfs_proto::compression::saving;
-use dfs_proto::types::{Address, ChunkHash, ClusterId, NodeId, SessionId};
+use dfs_proto::types::{Address, ChunkHash, ClusterId, InodeId, NodeId, SessionId};
 
 use crate::args::{Args, Options};
 use crate::chunk::ChunkStore;
@@ -39,6 +39,11 @@ pub fn saver(node: &mut Node) -> Option<&mut Saver> {
 /// Whether the session has lost delegations or locks, and its client has yet to confirm that.
 pub fn is_suspended(namespace: &Namespace, session: SessionId) -> bool {
     namespace.is_suspended(session)
+}
+
+/// Whether the session has a write delegation or a store claim on the inode.
+pub fn may_buffer(namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
+    namespace.may_buffer(session, ino)
 }
 
 /// Whether the store's replica takes more memory than the namespace charges for it.

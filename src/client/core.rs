@@ -860,6 +860,19 @@ pub fn has_lease(core: &Core, now: Time) -> bool {
     core.cluster.io.is_ready() && core.cluster.cache.delegations.has_lease(now)
 }
 
+/// `None` without a lease. Between two equal results, no delegation has ended without a recall.
+pub fn lease_epoch(core: &Core, now: Time) -> Option<u64> {
+    has_lease(core, now).then(|| core.cluster.cache.delegations.lease_breaks())
+}
+
+/// Whether the file's write delegation can end only with a recall, or with the session. See
+/// [`Core::keep_exclusive_write`].
+pub fn is_write_pinned(core: &Core, ino: InodeId) -> bool {
+    holds_write_delegation(core, ino)
+        && core.cluster.is_pinned(ino)
+        && !core.cluster.write_state(ino).is_ending()
+}
+
 /// Like [`Core::lifetime`], for the file's data alone.
 pub fn data_lifetime(core: &Core, ino: InodeId) -> Option<Time> {
     core.cluster.cache.lifetime_under(ino, PAGES).filter(|_| core.cluster.io.is_ready())

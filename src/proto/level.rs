@@ -123,7 +123,8 @@ impl Level {
     /// - 29: silent sessions get a grace period, others are asked to wait for them, and operators
     ///   can evict them. The log records who has staged a file. A fragmented slot refuses changes
     ///   until it is compacted, and `fallocate` may stop within a slot. Cached totals include a
-    ///   summary of what the modes allow their owners.
+    ///   summary of what the modes allow their owners. Mounts claim the mapped stores that they
+    ///   hold, and other sessions wait for them.
     pub const OWN: Level = Level(29);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -19,8 +19,12 @@ pub(super) enum CallOwner {
     NameCheck { request: u64 },
     /// The poll for a size that a grant could not learn.
     LateSize,
-    /// The writeback that reads its twins from the file.
+    /// The writeback that reads its twins from the file, or then checks the file's version.
     Twins { request: u64 },
+    /// The writeback that looks for later writes to its bytes.
+    LateStores { request: u64 },
+    /// The store claim with this number.
+    Claim { number: u64 },
 }
 
 impl CallOwner {
@@ -30,10 +34,12 @@ impl CallOwner {
             CallOwner::Translator { id } => (0, id),
             CallOwner::Process { token } => (1, token),
             CallOwner::Probe => (2, 0),
+            CallOwner::LateSize => (2, 1),
+            CallOwner::Claim { number } => (2, 2 + number),
             CallOwner::Reservation { request } => (3, request),
             CallOwner::Grant { request } => (4, request),
             CallOwner::NameCheck { request } => (5, request),
-            CallOwner::LateSize => (6, 0),
+            CallOwner::LateStores { request } => (6, request),
             CallOwner::Twins { request } => (7, request),
         };
         assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
@@ -45,11 +51,13 @@ impl CallOwner {
         match token >> NUMBER_BITS {
             0 => CallOwner::Translator { id: number },
             1 => CallOwner::Process { token: number },
-            2 => CallOwner::Probe,
+            2 if number == 0 => CallOwner::Probe,
+            2 if number == 1 => CallOwner::LateSize,
+            2 => CallOwner::Claim { number: number - 2 },
             3 => CallOwner::Reservation { request: number },
             4 => CallOwner::Grant { request: number },
             5 => CallOwner::NameCheck { request: number },
-            6 => CallOwner::LateSize,
+            6 => CallOwner::LateStores { request: number },
             7 => CallOwner::Twins { request: number },
             _ => unreachable!("the client returns only the tokens that it was given"),
         }
@@ -68,6 +76,8 @@ mod tests {
                 CallOwner::Process { token: number },
                 CallOwner::Probe,
                 CallOwner::LateSize,
+                CallOwner::LateStores { request: number },
+                CallOwner::Claim { number: number / 2 },
                 CallOwner::Twins { request: number },
                 CallOwner::Reservation { request: number },
                 CallOwner::Grant { request: number },

@@ -10,6 +10,7 @@
 //!   read their twins. Their writebacks are [detached](super::stores) meanwhile.
 //! - Linux sends no writebacks during a truncation, which may be waiting for a mount in the same
 //!   position. The recall then restores all missing copies instead, beyond the budget.
+//! - If the delegation ends without a recall, the file must prove unchanged; see `twins.rs`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -26,6 +27,7 @@ use super::kernel_cache::DrainScope;
 use super::mmap::barriers::{Blocked, Pending};
 use super::mmap::diff::{Diff, overlaid};
 use super::mmap::shadow_pages::ShadowRestore;
+use super::mmap::writeback_queue::OVERTAKEN;
 use super::request_state::PageChange;
 
 /// Shadow copies may use this fraction of the cache size.
@@ -50,7 +52,8 @@ impl Fs {
     /// Called after a reply has added or changed shadow copies of the file.
     pub(super) fn evict_shadows(&mut self, now: Time, ino: InodeId) {
         let is_leased = self.kernel_cache.is_version_known(now, ino);
-        if self.kernel_cache.may_have_old_pages(ino, is_leased) {
+        if self.kernel_cache.may_have_old_pages(ino, is_leased) || self.lease_gaps.is_in_doubt(ino)
+        {
             self.shadow_pages.on_changed_elsewhere(ino);
         }
         let evictions = self.shadow_pages.evict(self.shadow_budget());
@@ -135,6 +138,10 @@ impl Fs {
         overlay: &[Diff],
     ) {
         let ShadowRestore { ino, drain, bytes } = restore;
+        if matches!(result, Err(OVERTAKEN)) {
+            return self.end_restore(now, drain, Some(ino));
+        }
+
         let is_blocked = self.kernel_cache.truncation(ino) == Some(token);
         let (Ok(Reply::Bytes(data)), true) = (result, is_blocked) else {
             return self.kernel_cache.on_recall_delayed(now, drain, ino);
@@ -146,8 +153,13 @@ impl Fs {
         if !is_complete && self.shadow_pages.memory() < RESTORED_BYTES_MAX {
             return self.read_for_restore(now, token, ShadowRestore { ino, drain, bytes: rest });
         }
+        self.end_restore(now, drain, (!is_complete).then_some(ino));
+    }
+
+    /// `failed` is the file if some of its pages still have no twins.
+    fn end_restore(&mut self, now: Time, drain: u64, failed: Option<InodeId>) {
         let Some(recall) = self.barriers.take(drain) else { return };
-        if !is_complete {
+        if let Some(ino) = failed {
             tracing::error!(ino = ino.0, "discarding a truncated file's dirty mapped pages");
             self.barriers.insert(drain, Blocked::StaleWritebacks { ino });
         }

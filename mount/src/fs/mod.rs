@@ -31,8 +31,10 @@ pub(crate) mod recorder;
 pub(crate) mod request_state;
 pub mod requests;
 mod routing;
+mod store_claims;
 pub(crate) mod stores;
 pub mod translate;
+mod twins;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -63,7 +65,9 @@ use grant_state::Grants;
 use kernel_cache::names::check_state::NameCheck;
 use kernel_cache::names::rename_race::RenameRaces;
 use mmap::barriers::{Barriers, Blocked, Pending};
+use mmap::claims::Claims;
 use mmap::diff::Diff;
+use mmap::lease_gaps::LeaseGaps;
 use mmap::writeback_queue::WritebackQueue;
 use recorder::Recorder;
 
@@ -98,6 +102,10 @@ pub struct Fs {
     shadow_pages: ShadowPages,
     mapped_space: MappedSpace,
     writebacks: WritebackQueue,
+    claims: Claims,
+    lease_gaps: LeaseGaps,
+    /// The reads of twins that wait for their file's data version, by token.
+    unchecked_twins: BTreeMap<u64, Result<dfs_client::Reply, Status>>,
     /// For reads in flight, by token: their offset, and the detached stores that they must show.
     overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
     /// The files of the running recalls that may have to wait for twins, by the recall's ID.
@@ -164,6 +172,9 @@ impl Fs {
             shadow_pages: ShadowPages::default(),
             mapped_space: MappedSpace::new(options.uses_mapping),
             writebacks: WritebackQueue::default(),
+            claims: Claims::default(),
+            lease_gaps: LeaseGaps::default(),
+            unchecked_twins: BTreeMap::new(),
             overlays: BTreeMap::new(),
             recalled_files: BTreeMap::new(),
             restores: BTreeMap::new(),
@@ -290,6 +301,7 @@ impl Fs {
             // The page at an outdated size needs a shadow copy even under a write delegation.
             state.pages = self.shadow_pages.on_request(&request, |ino| {
                 self.core.has_exclusive_write(now, ino)
+                    && !self.lease_gaps.is_in_doubt(ino)
                     && self.kernel_cache.sizes(now, ino).is_none_or(|(kernel, size)| kernel >= size)
             });
             // A page without a shadow copy is written back in full. Keep the write delegation, so
@@ -504,6 +516,7 @@ impl Fs {
         let probe = self.mapped_space.next_probe().min(self.grants.late_sizes.next_deadline());
         let others = self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe);
         let others = others.min(self.writebacks.next_deadline()).min(self.barriers.next_deadline());
+        let others = others.min(self.claims.next_deadline());
         self.name_checks.values().map(|check| check.deadline).fold(others, Time::min)
     }
 
@@ -778,6 +791,8 @@ impl Fs {
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
         self.recalled_files.clear();
+        self.claims.on_session_lost();
+        self.lease_gaps = LeaseGaps::default();
         for token in self.writebacks.waiting() {
             self.on_writeback_result(now, token, Reply::Error(Status::SessionGone));
         }

@@ -45,6 +45,7 @@ impl Fs {
 
     /// Routes outputs until all parts are idle.
     pub(super) fn drain(&mut self, now: Time) {
+        self.watch_lease(now);
         loop {
             while let Some(effect) = self.translator.poll_effect() {
                 self.on_effect(now, effect);
@@ -90,6 +91,10 @@ impl Fs {
                 self.call_for_translator(now, id, call);
             }
             Effect::Written { token, offset, attributes } => {
+                // A buffered write returns the version that it has found.
+                if !holds_write_delegation(&self.core, attributes.ino) {
+                    self.lease_gaps.on_written(attributes.ino, attributes.data_version);
+                }
                 with_leases(&self.core, now, |leases| {
                     self.kernel_cache.on_written(now, token, offset, &attributes, leases)
                 });
@@ -190,7 +195,12 @@ impl Fs {
             }
             CallOwner::Reservation { request } => self.on_reservation(now, request, result),
             CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
-            CallOwner::Twins { request } => self.on_twins_read(now, request, result),
+            CallOwner::Twins { request } => match self.unchecked_twins.remove(&request) {
+                Some(twins) => self.on_twins_checked(now, request, twins, result),
+                None => self.on_twins_read(now, request, result),
+            },
+            CallOwner::LateStores { request } => self.on_late_stores_checked(now, request, result),
+            CallOwner::Claim { number } => self.on_claim_result(now, number, result),
             CallOwner::LateSize => self.on_late_size(now, result),
             CallOwner::NameCheck { request } => self.on_name_verified(now, request, result),
         }

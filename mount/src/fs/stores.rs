@@ -4,6 +4,9 @@
 //! Writebacks are detached in two cases. If they make no progress, `msync` must fail rather than
 //! hang. And they must not block the recall of a read delegation, since they may be waiting for
 //! another mount that is in the same position; see `evictions.rs`.
+//!
+//! The leader must know of detached stores first; see `store_claims.rs`. A mount that is cut off
+//! cannot tell it. Its stores are then *late*, and give way to later writes of the same bytes.
 
 use bytes::Bytes;
 use dfs_client::Call;
@@ -18,7 +21,7 @@ use dfs_proto::types::{ByteRange, InodeId};
 use super::call_owner::CallOwner;
 use super::mmap::barriers::{AwaitedStores, Blocked, Pending};
 use super::mmap::diff::{Diff, overlaid};
-use super::mmap::writeback_queue::{QueuedWriteback, Step};
+use super::mmap::writeback_queue::{Conditions, OVERTAKEN, QueuedWriteback, Step, is_transient};
 use super::request_state::RequestState;
 use super::requests::{Handle, Reply, Request, Token};
 use super::translate::Writeback;
@@ -45,14 +48,11 @@ impl Fs {
         let lacks_twins = self.shadow_pages.may_have_unshadowed(ino)
             && parts.iter().any(|part| part.twin.is_none());
         let (bytes, session) = (pages.range(), self.sessions_lost);
-        let new = QueuedWriteback { ino, handle, bytes, sync, parts, session };
+        let new =
+            QueuedWriteback { ino, handle, bytes, sync, changes: parts.clone(), parts, session };
+        self.claims.on_writeback(now, ino, token);
         self.writebacks.add(token, new, lacks_twins, self.stall_countdown(now));
         self.newly_blocked.push(token);
-    }
-
-    /// Whether no other mount can change the file before its queued writebacks are done.
-    fn may_write_whole_pages(&mut self, now: Time, ino: InodeId) -> bool {
-        self.core.keep_exclusive_write(now, ino) || self.barriers.delays_write_recall(ino)
     }
 
     /// Ends shortly before an attempt times out, so that a waiting `msync` fails with that attempt.
@@ -62,66 +62,86 @@ impl Fs {
 
     /// Takes the steps that are due. Returns whether there were any.
     pub(super) fn advance_writebacks(&mut self, now: Time) -> bool {
-        let limit = dirty_limit(self.config.cache_bytes as u64);
         let mut has_work = false;
-        while let Some((token, step)) =
-            self.writebacks.poll(limit, |ino| self.barriers.delays_read_recall(ino))
-        {
+        while let Some(blocked) = self.take_unblocked() {
             has_work = true;
-            match step {
-                Step::ReadTwins => self.read_twins(now, token),
-                Step::Write => self.start_writeback(token),
-                Step::Detach => self.detach(now, token),
+            match blocked {
+                (request, AwaitedStores::Claim(_)) => self.resume(now, request),
+                (blocked, _) => self.proceed(now, blocked),
             }
         }
-        while let Some(blocked) = self.barriers.take_awaiting(|_, awaited| match awaited {
-            AwaitedStores::Twins(ino) => !self.writebacks.lacks_twins(*ino),
-            AwaitedStores::Detached(files) => files.iter().all(|(ino, last)| {
-                self.writebacks.detached(*ino).next().is_none_or(|first| first > *last)
-            }),
-        }) {
-            has_work = true;
-            self.proceed(now, blocked);
+
+        // Only now, so that the requests that have waited for one claim precede the next.
+        has_work |= self.advance_claims(now);
+
+        let limit = dirty_limit(self.config.cache_bytes as u64);
+        for ino in self.writebacks.files() {
+            while let Some((token, step)) = self.writebacks.poll(ino, self.conditions(ino), limit) {
+                has_work = true;
+                match step {
+                    Step::ReadTwins => self.read_twins(now, token),
+                    Step::Check => self.check_late_stores(now, token),
+                    Step::Write => self.start_writeback(token),
+                    Step::Detach => self.detach(now, token),
+                }
+            }
+            if let Some(status) = self.writebacks.recent_failure(ino) {
+                self.fail_waits_for_stores(now, ino, status);
+            }
         }
         has_work
     }
 
-    fn read_twins(&mut self, now: Time, token: u64) {
-        let ino = self.queued(token).ino;
-        if self.may_write_whole_pages(now, ino) {
-            return self.writebacks.set_parts(token, self.queued(token).parts.clone());
+    fn conditions(&self, ino: InodeId) -> Conditions {
+        Conditions {
+            is_recalled: self.barriers.delays_read_recall(ino),
+            cover: self.cover(ino),
+            first_excluded: self.claims.first_excluded(ino),
         }
-        self.count_safeguard("twin_reads");
-        let writeback = self.queued(token);
-        let range = ByteRange { offset: writeback.bytes.start, length: writeback.length() };
-        self.prepare_overlay(token, ino, range);
-        self.call(now, CallOwner::Twins { request: token }, Call::Read { ino, range });
     }
 
-    pub(super) fn on_twins_read(
+    fn take_unblocked(&mut self) -> Option<(Blocked, AwaitedStores)> {
+        let id = self.barriers.find_awaiting(|blocked, awaited| match awaited {
+            AwaitedStores::Twins(ino) => !self.writebacks.lacks_twins(*ino),
+            AwaitedStores::Detached(files) => files.iter().all(|(ino, last)| {
+                self.writebacks.detached(*ino).next().is_none_or(|first| first > *last)
+            }),
+            AwaitedStores::Claim(ino) => self.claim_before(blocked) != Some(*ino),
+        })?;
+        self.barriers.take_awaiting(id)
+    }
+
+    fn claim_before(&self, blocked: &Blocked) -> Option<InodeId> {
+        let Blocked::Request(pending) = blocked else { return None };
+        self.awaited_claim(&pending.request)
+    }
+
+    fn check_late_stores(&mut self, now: Time, token: u64) {
+        let (ino, range) = (self.queued(token).ino, self.queued(token).range());
+        self.call(now, CallOwner::LateStores { request: token }, Call::Read { ino, range });
+    }
+
+    /// Writes the stores, unless another mount has changed their bytes while they had no cover.
+    pub(super) fn on_late_stores_checked(
         &mut self,
         now: Time,
         token: u64,
         result: Result<dfs_client::Reply, Status>,
     ) {
-        let overlay = self.overlays.remove(&token).unwrap_or_default().1;
-        if let Some(restore) = self.restores.remove(&token) {
-            return self.on_restore_read(now, token, restore, result, &overlay);
-        }
-        let Some(QueuedWriteback { bytes, parts, .. }) = self.writebacks.get(token) else { return };
-        let parts = match result {
-            Ok(dfs_client::Reply::Bytes(data)) => {
-                let data = overlaid(bytes.start, data, &overlay);
-                parts.iter().flat_map(|part| part.against(bytes.start, &data)).collect()
+        let QueuedWriteback { bytes, changes, .. } = self.queued(token);
+        let error = match result {
+            Ok(dfs_client::Reply::Bytes(file)) => {
+                changes.iter().any(|it| it.conflicts_with(bytes.start, &file)).then_some(OVERTAKEN)
             }
-            // The old data is lost, so these pages are its best copy.
-            Err(Status::Unavailable) if has_lease(&self.core, now) => parts.clone(),
-            result => {
-                let status = result.err().unwrap_or(Status::Internal);
-                return self.on_writeback_result(now, token, Reply::Error(status));
-            }
+            // The data there is lost, so there is nothing to protect.
+            Err(Status::Unavailable) if has_lease(&self.core, now) => None,
+            result => Some(result.err().unwrap_or(Status::Internal)),
         };
-        self.writebacks.set_parts(token, parts);
+
+        match error {
+            Some(status) => self.on_writeback_result(now, token, Reply::Error(status)),
+            None => self.start_writeback(token),
+        }
     }
 
     fn start_writeback(&mut self, token: u64) {
@@ -153,6 +173,11 @@ impl Fs {
         }
     }
 
+    /// The files with detached stores of which the leader must know.
+    pub(crate) fn files_with_covered_stores(&self) -> impl Iterator<Item = InodeId> {
+        self.writebacks.files_with_covered()
+    }
+
     /// Handles the result of an attempt.
     pub(super) fn on_writeback_result(&mut self, now: Time, token: u64, reply: Reply) {
         if let Some(rest) = self.translator.take_unwritten(Token(token)) {
@@ -164,14 +189,14 @@ impl Fs {
             && session == self.sessions_lost
         {
             tracing::debug!(%ino, token, %status, "retrying a writeback of mapped pages");
-            self.writebacks.retry(token, now + limits::CLIENT_BACKOFF_MAX);
-            if self.writebacks.is_stalled(ino) {
-                self.fail_waits_for_stores(now, ino, status);
-            } else if status == Status::TimedOut {
-                self.writebacks.stall(ino);
-            }
+            self.writebacks.retry(token, now + limits::CLIENT_BACKOFF_MAX, status);
             return;
         }
+
+        if reply == Reply::Error(OVERTAKEN) {
+            self.count_safeguard("overtaken_stores");
+        }
+
         let is_detached = self.writebacks.is_detached(token);
         let writeback = self.writebacks.remove(token);
         self.writebacks.on_progress(self.stall_countdown(now));
@@ -230,6 +255,10 @@ impl Fs {
         if let Blocked::ReadRecall { ino, .. } = *blocked {
             return self.writebacks.lacks_twins(ino).then_some(AwaitedStores::Twins(ino));
         }
+        if let Some(ino) = self.claim_before(blocked) {
+            return Some(AwaitedStores::Claim(ino));
+        }
+
         let files = self.writebacks.files_with_detached().filter(|file| match blocked {
             Blocked::Request(pending) => self.follows_stores(&pending.request, *file),
             Blocked::Recall { ino, .. } => ino == file,
@@ -264,16 +293,19 @@ impl Fs {
     }
 
     /// Fails the calls that wait for the file's detached stores. A release or recall cannot fail.
-    fn fail_waits_for_stores(&mut self, now: Time, ino: InodeId, status: Status) {
-        while let Some(blocked) = self.barriers.take_awaiting(|blocked, awaited| {
+    pub(super) fn fail_waits_for_stores(&mut self, now: Time, ino: InodeId, status: Status) {
+        while let Some(id) = self.barriers.find_awaiting(|blocked, awaited| {
             let can_fail = match blocked {
                 Blocked::Request(pending) => !matches!(pending.request, Request::Release { .. }),
                 other => matches!(other, Blocked::Flush { .. }),
             };
             can_fail
-                && matches!(awaited, AwaitedStores::Detached(files)
-                    if files.iter().any(|(file, _)| *file == ino))
+                && match awaited {
+                    AwaitedStores::Detached(files) => files.iter().any(|(file, _)| *file == ino),
+                    AwaitedStores::Claim(file) | AwaitedStores::Twins(file) => *file == ino,
+                }
         }) {
+            let (blocked, _) = self.barriers.take_awaiting(id).expect("it was just found");
             if let Blocked::Request(Pending { token, .. }) = blocked {
                 self.send_reply(now, token, Reply::Error(status));
             } else if let Blocked::Flush { token } = blocked {
@@ -282,12 +314,7 @@ impl Fs {
         }
     }
 
-    fn queued(&self, token: u64) -> &QueuedWriteback {
+    pub(super) fn queued(&self, token: u64) -> &QueuedWriteback {
         self.writebacks.get(token).expect("the writeback is queued")
     }
-}
-
-fn is_transient(status: Status) -> bool {
-    use Status::{Busy, Disconnected, MissingReceipts, StaleMap, TimedOut, Unavailable};
-    matches!(status, TimedOut | Unavailable | Disconnected | Busy | MissingReceipts | StaleMap)
 }

@@ -317,6 +317,8 @@ impl Namespace {
                 .open_snap_dir(*ino, now)
                 .inspect(|_| self.revoke_directory_delegations(&[*ino])),
             Op::MarkRead(Needs(reads)) => Ok(self.mark_read(reads, now)),
+            Op::ClaimStores(Needs(claim)) => self.claim_stores(session, *claim),
+            Op::ReleaseStores(Needs(claim)) => Ok(self.release_stores(session, *claim)),
             Op::BeginSave(_) => self.begin_save(session, now),
             Op::SetQuota(Needs(set)) => self.set_quota(set, now),
             Op::AdjustCredit(Needs(adjust)) => Ok(self.adjust_credit(session, adjust)),

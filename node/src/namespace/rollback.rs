@@ -52,12 +52,14 @@ impl OldHeader {
     /// Saves the fields that `command` may change.
     fn of(header: &Header, command: &Command) -> OldHeader {
         match command {
+            Command::Request { op: Op::ClaimStores(_) | Op::ReleaseStores(_), .. } => {
+                OldHeader::Whole(Box::new(header.clone()))
+            }
             Command::Request { .. }
             | Command::Progress { .. }
             | Command::Reap { .. }
             | Command::Trim { .. }
             | Command::ChargeOrphans(_)
-            | Command::Revoke(_)
             | Command::LostCopies { .. }
             | Command::Copied { .. }
             | Command::Stored(_)

@@ -93,6 +93,8 @@ pub(super) struct Header {
     pub(super) partly_freed: Since<27, BTreeSet<InodeId>>,
     /// See [`Namespace::staged_by`].
     pub(super) staged: Since<29, BTreeMap<InodeId, SessionId>>,
+    /// The number of each store claim; see `ops/store_claims.rs`.
+    pub(super) store_claims: Since<29, BTreeMap<(InodeId, SessionId), u64>>,
 }
 
 impl Header {

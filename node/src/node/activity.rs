@@ -164,6 +164,8 @@ fn operation_of_change(op: &Op) -> Operation {
         Op::AcquireWrite { .. }
         | Op::AcquireWrites(_)
         | Op::ReturnWrite { .. }
+        | Op::ClaimStores(_)
+        | Op::ReleaseStores(_)
         | Op::SetReservation { .. }
         | Op::BeginSave(_)
         | Op::AdjustCredit(_) => Operation::Session,

@@ -110,6 +110,10 @@ impl Changed {
     }
 
     pub(crate) fn by_op(op: &Op) -> Changed {
+        if let Op::ClaimStores(_) | Op::ReleaseStores(_) = op {
+            return Changed::Nothing;
+        }
+
         let footprint = op.footprint();
         let changes_entries = footprint.has_tree || footprint.names().next().is_some();
         footprint.changed.filter(|_| !changes_entries).map_or(Changed::Names, Changed::Inode)

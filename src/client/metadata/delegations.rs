@@ -108,6 +108,8 @@ struct Lease {
     term: Term,
     generation: u64,
     until: Time,
+    /// How often read delegations may have ended without a recall.
+    breaks: u64,
 }
 
 /// The delegations of one session.
@@ -162,6 +164,10 @@ impl DelegationTable {
         if generation < expected {
             return false; // A newer reply has overtaken this one.
         }
+        // An earlier leader may have stopped waiting for a recall, and died before saying so.
+        if term > self.lease.term && sent >= self.lease.until {
+            self.lease.breaks += 1;
+        }
         self.lease.term = term;
         self.lease.generation = generation;
         self.lease.until = self.lease.until.max(sent + LEASE);
@@ -182,6 +188,7 @@ impl DelegationTable {
 
     /// Removes all volatile delegations and returns the list.
     pub(crate) fn void(&mut self) -> Vec<(InodeId, Delegation)> {
+        self.lease.breaks += 1;
         let all = self.held.iter().map(|(ino, held)| (ino, held.rights.without(Delegation::WRITE)));
         let all: Vec<_> = all.filter(|(_, rights)| !rights.is_empty()).collect();
         all.iter().for_each(|(ino, _)| _ = self.revoke(*ino, Delegation::WRITE));
@@ -202,6 +209,10 @@ impl DelegationTable {
     pub(crate) fn valid_until(&self, ino: InodeId, wanted: Delegation) -> Option<Time> {
         let held = self.held.get(&ino)?;
         held.rights.intersects(wanted).then_some(self.lease.until)
+    }
+
+    pub(crate) fn lease_breaks(&self) -> u64 {
+        self.lease.breaks
     }
 
     pub(crate) fn has_lease(&self, now: Time) -> bool {

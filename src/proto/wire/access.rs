@@ -151,6 +151,8 @@ fn required_for_op(op: &Op) -> Access {
         | Op::OpenSnapshots(_)
         | Op::SetQuota(_)
         | Op::MarkRead(_)
+        | Op::ClaimStores(_)
+        | Op::ReleaseStores(_)
         | Op::Batch(_)
         | Op::XattrBatch(_) => Access::Client,
     }

@@ -95,6 +95,8 @@ pub fn op(op: &Op) -> Result<(), Status> {
         }
         Op::RemoveXattr { name, .. } => xattr_name(name),
         Op::AcquireWrite { .. }
+        | Op::ClaimStores(_)
+        | Op::ReleaseStores(_)
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
         | Op::BeginSave(_)

@@ -146,6 +146,7 @@ impl Op {
             Op::AcquireWrites(Needs(inos)) => Footprint { acquired: inos, ..empty },
             // Nothing that a session has cached becomes invalid.
             Op::CompactFiles(_) | Op::BeginSave(_) | Op::MarkRead(_) => empty,
+            Op::ClaimStores(_) | Op::ReleaseStores(_) => empty,
             // `Commit` and `Batch` need no footprint, because they flush changes made under write
             // delegations. The session already knows the result, and no other session has those
             // inodes cached.

@@ -9,6 +9,7 @@ pub mod owner_access;
 pub mod patience;
 pub mod saves;
 pub mod sessions;
+pub mod store_claims;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

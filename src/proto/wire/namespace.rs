@@ -23,6 +23,7 @@ use crate::types::{
     UploadId,
 };
 use crate::wire::internal::owner_access::OwnerAccess;
+use crate::wire::internal::store_claims::StoreClaim;
 
 pub use super::inode::{ChunkClaim, NewKind, RenameMode, SetAttributes, SetTime};
 
@@ -252,6 +253,12 @@ pub enum Op {
     /// Like `Batch`, with the extended attribute that each entry changes, if any.
     #[doc(hidden)]
     XattrBatch(Needs<28, (Batch, Vec<Option<XattrChange>>)>),
+    /// Makes other sessions wait for this one's stores into a mapped file ([`OpReply::Done`]).
+    #[doc(hidden)]
+    ClaimStores(Needs<29, StoreClaim>),
+    /// Ends such a claim, if the session has it ([`OpReply::Done`]).
+    #[doc(hidden)]
+    ReleaseStores(Needs<29, StoreClaim>),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.

@@ -44,8 +44,8 @@ impl Kernel {
         result
     }
 
-    /// `fuse_flush`.
-    async fn flush(&self, OpenFile { ino, handle, .. }: OpenFile) -> Result<(), Status> {
+    /// `fuse_flush`, which is all that close(2) does while the file is mapped.
+    pub async fn flush(&self, OpenFile { ino, handle, .. }: OpenFile) -> Result<(), Status> {
         self.write_back(ino, ALL_PAGES).await;
         if self.linux().has_temporary_pages() {
             let _lock = self.lock(ino, Mode::Exclusive).await;
@@ -57,7 +57,7 @@ impl Kernel {
     }
 
     /// Sends RELEASE once no read-ahead or writeback uses the file.
-    pub(super) async fn release(&self, OpenFile { ino, handle, .. }: OpenFile) {
+    pub async fn release(&self, OpenFile { ino, handle, .. }: OpenFile) {
         self.wait_until(|state| state.inodes[&ino].writeback.queued.is_empty()).await;
         self.state(|state| state.inode(ino).writeback.handles.remove(&handle));
         self.wait_until(|state| !state.connection.uses(handle)).await;

@@ -9,7 +9,7 @@ use super::Kernel;
 use super::pages::{ALL_PAGES, pages_of};
 use super::state::{OpenFile, PAGE, Page};
 
-/// A shared mapping of a whole file. Its descriptor must stay open.
+/// A shared mapping of a whole file. Its handle must not be released before it is unmapped.
 #[derive(Clone, Copy, Debug)]
 pub struct Mapping(OpenFile);
 

@@ -205,6 +205,10 @@ impl Mount {
         internal::client(&self.fs)
     }
 
+    pub fn files_with_covered_stores(&self) -> Vec<InodeId> {
+        internal::files_with_covered_stores(&self.fs)
+    }
+
     /// The safeguards that have intervened.
     pub fn safeguards(&self) -> Vec<&'static str> {
         self.fs.safeguard_actions().keys().copied().collect()

@@ -75,7 +75,7 @@ impl Linux {
 
     /// Whether writeback uses temporary pages. Outside fs/fuse, it then counts as complete as soon
     /// as it is queued.
-    pub(super) fn has_temporary_pages(self) -> bool {
+    pub fn has_temporary_pages(self) -> bool {
         self < Linux::V6_18
     }
 

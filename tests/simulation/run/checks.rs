@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_node::internal::{compression_saving, exceeds_charge};
+use dfs_node::internal::{compression_saving, exceeds_charge, is_suspended, may_buffer};
 use dfs_node::node::Node;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::level::Level;
@@ -56,6 +56,28 @@ impl Checks {
     /// The last log entry that any node has applied.
     pub fn last_applied(&self) -> u64 {
         self.states.keys().map(|(_, index)| *index).max().unwrap_or(0)
+    }
+
+    /// Whenever a mount holds stores that it has accepted, the log says whom to ask for them.
+    pub fn check_accepted_stores(&self, world: &World) {
+        for process in world.processes.values() {
+            let Program::Mount(mount) = &process.program else { continue };
+            for ino in mount.files_with_covered_stores() {
+                // The only node that has applied the latest entries may have died.
+                let last = self.applied.values().copied().max();
+                let mut all = world.nodes().map(|(_, node)| node.namespace());
+                let Some(namespace) = all.find(|it| Some(it.applied()) >= last) else { return };
+
+                let session = mount.session();
+                let is_fenced =
+                    namespace.session(session).is_none() || is_suspended(namespace, session);
+                let is_in_journal = mount.client().unflushed_inodes().contains(&ino);
+                assert!(
+                    may_buffer(namespace, session, ino) || is_fenced || is_in_journal,
+                    "the leader does not know that {session} holds stores into {ino}"
+                );
+            }
+        }
     }
 
     /// The last term that had a leader.

@@ -252,6 +252,9 @@ impl Run {
         self.fire_triggers();
         let terms = self.checks.terms();
         self.checks.check_changed_nodes(&mut self.world);
+        if self.plan.mounts {
+            self.checks.check_accepted_stores(&self.world);
+        }
         if self.checks.terms() > terms {
             self.on_new_leader();
         }

@@ -80,6 +80,10 @@ impl File {
         File { pages: Span::ALL, stale: Span::ALL, is_inherited: true, ..File::default() }
     }
 
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
     pub fn size(&self) -> u64 {
         self.size
     }

@@ -197,6 +197,16 @@ impl KernelCache {
         self.files.is_leased(now, ino)
     }
 
+    /// The file's latest observed data version.
+    pub(super) fn data_version(&self, ino: InodeId) -> u64 {
+        self.files.get(ino).map_or(0, |file| file.version())
+    }
+
+    /// Whether the kernel takes a page for clean as soon as it has queued a copy.
+    pub(super) fn queues_writebacks(&self) -> bool {
+        self.drains.uses_markers
+    }
+
     /// Injects a bug for tests: attribute TTLs are derived from leases that were already lost.
     pub fn inject_bug(&mut self) {
         self.ttls.inject_bug();

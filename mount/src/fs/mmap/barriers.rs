@@ -81,6 +81,8 @@ pub enum AwaitedStores {
     Twins(InodeId),
     /// Until each file's detached ones are done, up to this token.
     Detached(Vec<(InodeId, u64)>),
+    /// Until this file's claim is released.
+    Claim(InodeId),
 }
 
 /// Invalidations for all of a file but the `locked` ranges of pages, on which they would block.
@@ -152,14 +154,13 @@ impl Barriers {
         self.awaiting.insert(id, awaited);
     }
 
-    /// Removes the first matching barrier from [`Barriers::add_awaiting`].
-    pub fn take_awaiting(
-        &mut self,
-        matches: impl Fn(&Blocked, &AwaitedStores) -> bool,
-    ) -> Option<Blocked> {
-        let (&id, _) = self.awaiting.iter().find(|(id, it)| matches(&self.blocked[id], it))?;
-        self.awaiting.remove(&id);
-        self.take(id)
+    /// The ID of the first matching barrier from [`Barriers::add_awaiting`].
+    pub fn find_awaiting(&self, matches: impl Fn(&Blocked, &AwaitedStores) -> bool) -> Option<u64> {
+        self.awaiting.iter().find(|(id, it)| matches(&self.blocked[id], it)).map(|(id, _)| *id)
+    }
+
+    pub fn take_awaiting(&mut self, id: u64) -> Option<(Blocked, AwaitedStores)> {
+        self.take(id).zip(self.awaiting.remove(&id))
     }
 
     pub fn add_timed(&mut self, blocked: Blocked, until: Time) {

@@ -76,6 +76,15 @@ impl Diff {
         })
     }
 
+    /// Whether `file`, the data from `start` on, has a third value or none in a changed byte.
+    pub fn conflicts_with(&self, start: u64, file: &[u8]) -> bool {
+        let Some(twin) = &self.twin else { return false };
+        let current = file.get((self.offset - start) as usize..).unwrap_or_default();
+
+        let mut changed = (0..twin.len()).filter(|at| twin[*at] != self.bytes[*at]);
+        changed.any(|at| current.get(at).is_none_or(|it| ![twin[at], self.bytes[at]].contains(it)))
+    }
+
     /// The writes for a cluster at this level: plain runs if they are few, and otherwise a merge.
     pub fn writes(&self, level: Level) -> Vec<Diff> {
         // An older cluster merges only under the write delegation. One commit is not worth that.

@@ -48,6 +48,8 @@ use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
 struct WritableFile {
     ino: InodeId,
     mode: OpenMode,
+    /// Whether one of its descriptors has been closed.
+    is_flushed: bool,
 }
 
 /// Shadow copies that can be discarded once the kernel has dropped their pages.
@@ -119,6 +121,12 @@ impl ShadowPages {
         self.files
             .get(&ino)
             .is_some_and(|handles| handles.iter().any(|handle| self.writable[handle].mode.read))
+    }
+
+    /// Whether the file may have a writable mapping whose descriptor is closed.
+    pub(crate) fn may_outlive_descriptor(&self, ino: InodeId) -> bool {
+        let mut handles = self.files.get(&ino).into_iter().flatten().map(|it| &self.writable[it]);
+        handles.any(|handle| handle.mode.read && handle.is_flushed)
     }
 
     /// The files that are open for both reading and writing.
@@ -277,6 +285,10 @@ impl ShadowPages {
         Some(match request {
             Request::Open { ino, mode } if mode.write => PageChange::Opened(Some(*ino), *mode),
             Request::Create { mode, .. } if mode.write => PageChange::Opened(None, *mode),
+            Request::Flush { handle, .. } => {
+                self.writable.get_mut(handle)?.is_flushed = true;
+                return None;
+            }
             Request::Release { handle } => {
                 self.close(*handle);
                 return None;
@@ -453,7 +465,7 @@ impl ShadowPages {
 
     pub(crate) fn open(&mut self, handle: Handle, ino: Option<InodeId>, mode: OpenMode) {
         let Some(ino) = ino else { return };
-        self.writable.insert(handle, WritableFile { ino, mode });
+        self.writable.insert(handle, WritableFile { ino, mode, is_flushed: false });
         if !self.is_writable(ino) {
             self.add_unshadowed(ino, 0..u64::MAX);
         }
@@ -465,7 +477,7 @@ impl ShadowPages {
     /// writable handle. No writeback can still need the shadow copies, because the kernel releases
     /// a handle only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
-        let Some(WritableFile { ino, mode }) = self.writable.remove(&handle) else { return };
+        let Some(WritableFile { ino, mode, .. }) = self.writable.remove(&handle) else { return };
         if mode.direct && self.has_shadows(ino) {
             self.on_changed_elsewhere(ino);
         }

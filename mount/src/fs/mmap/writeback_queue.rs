@@ -12,8 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use dfs_proto::countdown::Countdown;
+use dfs_proto::posix::pages::PAGE_BYTES;
+use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{ByteRange, InodeId};
 
 use super::diff::Diff;
 use crate::fs::requests::Handle;
@@ -24,13 +26,57 @@ const RUNNING_BYTES_MAX: u64 = 64 << 20;
 /// How many of a file's writebacks may read their twins at a time, or ahead of their turn.
 const READS_MAX: usize = 16;
 
+/// The error for stores that could undo what another mount has written. It is `EIO`.
+pub(crate) const OVERTAKEN: Status = Status::RightLost;
+
+/// Whether a step that has failed in this way is repeated.
+pub(crate) fn is_transient(status: Status) -> bool {
+    use Status::{
+        Busy, Disconnected, MissingReceipts, SilentWriter, StaleMap, TimedOut, Unavailable,
+    };
+    matches!(
+        status,
+        TimedOut | Unavailable | Disconnected | Busy | MissingReceipts | StaleMap | SilentWriter
+    )
+}
+
+/// Whether the leader makes other mounts wait for a file's stores; see `fs/store_claims.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cover {
+    Present,
+    Missing,
+    /// The cluster's level is too low for a claim, or it has refused one.
+    Unobtainable,
+}
+
+/// What a file's next step depends on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Conditions {
+    /// Whether the recall of a read delegation waits for the kernel.
+    pub is_recalled: bool,
+    pub cover: Cover,
+    /// See [`Claims::first_excluded`](super::claims::Claims::first_excluded).
+    pub first_excluded: u64,
+}
+
+/// How a writeback was detached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Custody {
+    Covered,
+    /// For a recall, with [`Cover::Unobtainable`].
+    Uncovered,
+    /// During a stall, without cover.
+    Late,
+}
+
 #[derive(Debug)]
 pub(crate) struct QueuedWriteback {
     pub ino: InodeId,
     pub handle: Handle,
     pub bytes: Range<u64>,
     pub sync: bool,
-    /// The changes that may not have been written yet.
+    pub changes: Vec<Diff>,
+    /// Those of the changes that may not have been written yet.
     pub parts: Vec<Diff>,
     /// The number of sessions that were lost before it arrived. No later one may write it.
     pub session: u64,
@@ -45,14 +91,14 @@ struct FileQueue {
     twinless: BTreeSet<u64>,
     reading: BTreeSet<u64>,
     attached: BTreeSet<u64>,
-    detached: BTreeSet<u64>,
+    detached: BTreeMap<u64, Custody>,
     /// Index of `detached`, and the length of the longest.
     by_offset: BTreeSet<(u64, u64)>,
     longest: u64,
     /// `None` while the file is stalled.
     stall: Option<Countdown>,
-    /// Whether an attempt has failed since the last success.
-    is_failing: bool,
+    /// The latest error since the last success.
+    failure: Option<Status>,
     paused_until: Option<Time>,
 }
 
@@ -60,6 +106,8 @@ struct FileQueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     ReadTwins,
+    /// Like `Write`, unless the bytes have changed in the file.
+    Check,
     Write,
     Detach,
 }
@@ -78,6 +126,10 @@ impl QueuedWriteback {
         self.bytes.end - self.bytes.start
     }
 
+    pub fn range(&self) -> ByteRange {
+        ByteRange { offset: self.bytes.start, length: self.length() }
+    }
+
     fn overlaps(&self, bytes: &Range<u64>) -> bool {
         self.bytes.start < bytes.end && bytes.start < self.bytes.end
     }
@@ -91,11 +143,11 @@ impl FileQueue {
             twinless: BTreeSet::new(),
             reading: BTreeSet::new(),
             attached: BTreeSet::new(),
-            detached: BTreeSet::new(),
+            detached: BTreeMap::new(),
             by_offset: BTreeSet::new(),
             longest: 0,
             stall: Some(stall),
-            is_failing: false,
+            failure: None,
             paused_until: None,
         }
     }
@@ -121,12 +173,12 @@ impl WritebackQueue {
     }
 
     pub fn is_detached(&self, token: u64) -> bool {
-        self.get(token).is_some_and(|it| self.files[&it.ino].detached.contains(&token))
+        self.get(token).is_some_and(|it| self.files[&it.ino].detached.contains_key(&token))
     }
 
     /// The detached writebacks of a file, oldest first.
     pub fn detached(&self, ino: InodeId) -> impl DoubleEndedIterator<Item = u64> {
-        self.files.get(&ino).into_iter().flat_map(|file| file.detached.iter().copied())
+        self.files.get(&ino).into_iter().flat_map(|file| file.detached.keys().copied())
     }
 
     pub fn has_detached(&self, ino: InodeId) -> bool {
@@ -135,6 +187,30 @@ impl WritebackQueue {
 
     pub fn files_with_detached(&self) -> impl Iterator<Item = InodeId> {
         self.files.keys().copied().filter(|ino| self.has_detached(*ino))
+    }
+
+    pub fn files_with_covered(&self) -> impl Iterator<Item = InodeId> {
+        let is_covered =
+            |file: &FileQueue| file.detached.values().any(|it| *it == Custody::Covered);
+        self.files.iter().filter(move |(_, file)| is_covered(file)).map(|(ino, _)| *ino)
+    }
+
+    pub fn files(&self) -> Vec<InodeId> {
+        self.files.keys().copied().collect()
+    }
+
+    pub fn has_attached_before(&self, ino: InodeId, token: u64) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.attached.range(..token).next().is_some())
+    }
+
+    /// Whether the file's attached writebacks have more than one page.
+    pub fn has_several_pages(&self, ino: InodeId) -> bool {
+        let attached = self.files.get(&ino).into_iter().flat_map(|file| &file.attached);
+        attached.take(2).map(|token| self.by_token[token].length()).sum::<u64>() > PAGE_BYTES
+    }
+
+    pub fn is_writing(&self, ino: InodeId) -> bool {
+        self.files.get(&ino).is_some_and(|file| !file.running.is_empty())
     }
 
     pub fn lacks_twins(&self, ino: InodeId) -> bool {
@@ -170,72 +246,103 @@ impl WritebackQueue {
         self.by_token.insert(token, new);
     }
 
-    /// Returns the next step, and records it as taken. The writebacks of a file are detached while
-    /// it `is_recalled`, and up to `stalled_bytes_max` while it is stalled.
+    /// Returns the file's next step, and records it as taken. Its writebacks are detached while it
+    /// is recalled, and up to `stalled_bytes_max` while it is stalled.
     pub fn poll(
         &mut self,
+        ino: InodeId,
+        conditions: Conditions,
         stalled_bytes_max: u64,
-        is_recalled: impl Fn(InodeId) -> bool,
     ) -> Option<(u64, Step)> {
-        let has_room = self.running < RUNNING_MAX && self.running_bytes < RUNNING_BYTES_MAX;
+        let Conditions { is_recalled, cover, first_excluded } = conditions;
         let share = RUNNING_MAX.div_ceil(self.files.len().max(1));
-        for (ino, file) in &mut self.files {
-            let is_recalled = is_recalled(*ino);
-            if let Some(&token) = file.attached.first()
-                && (is_recalled && !file.twinless.contains(&token)
-                    || file.stall.is_none() && self.detached_bytes < stalled_bytes_max)
-            {
+        let file = self.files.get_mut(&ino)?;
+
+        if let Some(&token) = file.attached.first() {
+            let is_stalled = file.stall.is_none() && self.detached_bytes < stalled_bytes_max;
+            let is_due = is_recalled && cover != Cover::Missing && !file.twinless.contains(&token);
+            let is_late = is_stalled && !is_due && cover != Cover::Present;
+            // A running attempt would escape the check. New ones would prolong the wait for it.
+            if is_late && file.running.contains(&token) {
+                return None;
+            }
+            if is_due || is_stalled {
                 let writeback = &self.by_token[&token];
+                let custody = match cover {
+                    Cover::Present => Custody::Covered,
+                    _ if is_late => Custody::Late,
+                    _ => Custody::Uncovered,
+                };
                 file.attached.remove(&token);
-                file.detached.insert(token);
+                file.detached.insert(token, custody);
                 file.by_offset.insert((writeback.bytes.start, token));
                 file.longest = file.longest.max(writeback.length());
                 self.detached_bytes += writeback.length();
                 return Some((token, Step::Detach));
             }
-            if file.paused_until.is_some() {
-                continue;
-            }
-            if let Some(token) = file.next_read(is_recalled) {
-                file.reading.insert(token);
-                return Some((token, Step::ReadTwins));
-            }
-            if (file.running.is_empty() || has_room && file.running.len() < share)
-                && let Some(&token) = file.waiting.first()
-                && !file.twinless.contains(&token)
-                && let next = &self.by_token[&token]
-                && !file.running.iter().any(|other| self.by_token[other].overlaps(&next.bytes))
-            {
-                file.waiting.remove(&token);
-                file.running.insert(token);
-                self.running += 1;
-                self.running_bytes += next.length();
-                return Some((token, Step::Write));
-            }
         }
-        None
+
+        if file.paused_until.is_some() {
+            return None;
+        }
+        if let Some(token) = file.next_read(is_recalled) {
+            file.reading.insert(token);
+            return Some((token, Step::ReadTwins));
+        }
+
+        let token = *file.waiting.first().filter(|token| !file.twinless.contains(token))?;
+        let next = &self.by_token[&token];
+        let has_room = self.running < RUNNING_MAX
+            && self.running_bytes < RUNNING_BYTES_MAX
+            && file.running.len() < share;
+        let has_turn = has_room || file.running.is_empty();
+        if !has_turn || file.running.iter().any(|it| self.by_token[it].overlaps(&next.bytes)) {
+            return None;
+        }
+        let step = match file.detached.get(&token) {
+            None if token >= first_excluded => return None,
+            Some(Custody::Late) if cover == Cover::Missing => return None,
+            Some(Custody::Late) => Step::Check,
+            _ => Step::Write,
+        };
+
+        file.waiting.remove(&token);
+        file.running.insert(token);
+        self.running += 1;
+        self.running_bytes += next.length();
+        Some((token, step))
     }
 
     /// Replaces the writeback's changes with some that are ready to be written.
-    pub fn set_parts(&mut self, token: u64, parts: Vec<Diff>) {
+    pub fn set_changes(&mut self, token: u64, changes: Vec<Diff>) {
         let writeback = self.by_token.get_mut(&token).expect("the writeback is queued");
-        writeback.parts = parts;
+        (writeback.parts, writeback.changes) = (changes.clone(), changes);
+
         let file = self.files.get_mut(&writeback.ino).expect("its file has a queue");
         file.twinless.remove(&token);
         file.reading.remove(&token);
     }
 
-    /// Repeats the writeback's current step at `at`.
-    pub fn retry(&mut self, token: u64, at: Time) {
-        let file = self.stop(token);
-        file.waiting.insert(token);
-        file.paused_until.get_or_insert(at);
-        file.is_failing = true;
+    /// Records what a failed attempt may not have written.
+    pub fn set_parts(&mut self, token: u64, parts: Vec<Diff>) {
+        self.by_token.get_mut(&token).expect("the writeback is queued").parts = parts;
     }
 
-    /// Stalls the file without waiting for its countdown, because an attempt has timed out.
-    pub fn stall(&mut self, ino: InodeId) {
-        self.files.entry(ino).and_modify(|file| file.stall = None);
+    /// Repeats the writeback's current step at `at`. A timeout stalls the file at once.
+    pub fn retry(&mut self, token: u64, at: Time, status: Status) {
+        let file = self.stop(token);
+        file.waiting.insert(token);
+        file.paused_until = Some(at);
+        file.failure = Some(status);
+        if status == Status::TimedOut {
+            file.stall = None;
+        }
+    }
+
+    /// The error of a stalled file's attempt, until the next one begins.
+    pub fn recent_failure(&self, ino: InodeId) -> Option<Status> {
+        let file = self.files.get(&ino)?;
+        file.failure.filter(|_| file.stall.is_none() && file.paused_until.is_some())
     }
 
     /// Removes a writeback that has succeeded, or failed for good.
@@ -243,11 +350,11 @@ impl WritebackQueue {
         self.stop(token);
         let writeback = self.by_token.remove(&token).expect("the writeback is queued");
         let file = self.files.get_mut(&writeback.ino).expect("its file has a queue");
-        file.is_failing = false;
+        file.failure = None;
         for tokens in [&mut file.waiting, &mut file.twinless, &mut file.attached] {
             tokens.remove(&token);
         }
-        if file.detached.remove(&token) {
+        if file.detached.remove(&token).is_some() {
             file.by_offset.remove(&(writeback.bytes.start, token));
             self.detached_bytes -= writeback.length();
         }
@@ -259,7 +366,7 @@ impl WritebackQueue {
 
     /// All files share the mount's link, so any progress counts for those that are not failing.
     pub fn on_progress(&mut self, stall: Countdown) {
-        for file in self.files.values_mut().filter(|file| !file.is_failing) {
+        for file in self.files.values_mut().filter(|file| file.failure.is_none()) {
             file.stall = Some(stall);
         }
     }
@@ -307,12 +414,23 @@ mod tests {
     fn add(queue: &mut WritebackQueue, token: u64, ino: u64, bytes: Range<u64>, lacks_twins: bool) {
         let parts = vec![Diff::plain((bytes.start, vec![token as u8].into()))];
         let (ino, handle) = (InodeId(ino), Handle(1));
-        let new = QueuedWriteback { ino, handle, bytes, sync: false, parts, session: 0 };
+        let new = QueuedWriteback {
+            ino,
+            handle,
+            bytes,
+            sync: false,
+            changes: parts.clone(),
+            parts,
+            session: 0,
+        };
         queue.add(token, new, lacks_twins, Countdown::new(Time(0), Duration::from_secs(8)));
     }
 
     fn steps(queue: &mut WritebackQueue, is_recalled: bool) -> Vec<(u64, Step)> {
-        let steps = std::iter::from_fn(|| queue.poll(20, |_| is_recalled)).collect();
+        let conditions =
+            Conditions { is_recalled, cover: Cover::Present, first_excluded: u64::MAX };
+        let next = || queue.files().into_iter().find_map(|ino| queue.poll(ino, conditions, 20));
+        let steps = std::iter::from_fn(next).collect();
         queue.check_invariants();
         steps
     }
@@ -333,8 +451,7 @@ mod tests {
         let mut queue = WritebackQueue::default();
         add(&mut queue, 1, 5, 0..10, false);
         assert_eq!(steps(&mut queue, false), [(1, Step::Write)]);
-        queue.retry(1, Time(9));
-        queue.stall(InodeId(5));
+        queue.retry(1, Time(9), Status::TimedOut);
         add(&mut queue, 2, 5, 0..10, false);
         add(&mut queue, 3, 5, 0..10, false);
         assert_eq!(steps(&mut queue, false), [(1, Step::Detach), (2, Step::Detach)], "the limit");
@@ -349,7 +466,7 @@ mod tests {
         let mut queue = WritebackQueue::default();
         (0..100).for_each(|n| add(&mut queue, n, 5, n..n + 1, true));
         assert_eq!(steps(&mut queue, true).len(), READS_MAX);
-        queue.set_parts(0, Vec::new());
+        queue.set_changes(0, Vec::new());
         let next = (READS_MAX as u64, Step::ReadTwins);
         assert_eq!(steps(&mut queue, true), [(0, Step::Detach), next, (0, Step::Write)]);
     }

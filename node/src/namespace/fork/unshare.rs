@@ -97,6 +97,8 @@ impl Namespace {
             | Op::BeginSave(_)
             | Op::StageTree(_)
             | Op::MarkRead(_)
+            | Op::ClaimStores(_)
+            | Op::ReleaseStores(_)
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
             | Op::Measure(_) => Ok(()),

@@ -20,6 +20,7 @@ mod saves;
 mod session;
 mod shutdown;
 mod staging;
+mod store_claims;
 pub(super) mod suspension;
 pub(super) mod usage;
 pub(super) mod xattr;

@@ -156,6 +156,8 @@ impl Namespace {
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
             | Op::MarkRead(_)
+            | Op::ClaimStores(_)
+            | Op::ReleaseStores(_)
             | Op::CompactFiles(_)
             | Op::Compact { .. } => false,
             Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {

@@ -29,7 +29,10 @@ impl Namespace {
     pub(in crate::namespace) fn shutdown_blocks_op(&self, op: &Op) -> bool {
         let is_flush = match op {
             Op::Commit(commits) => commits.iter().all(|commit| self.writer(commit.ino).is_some()),
+            Op::Write { ino, .. } => self.store_claimants(*ino).next().is_some(),
+            Op::WriteIf(write) => self.store_claimants(write.0.ino).next().is_some(),
             Op::Batch(_)
+            | Op::ReleaseStores(_)
             | Op::XattrBatch(_)
             | Op::Compact { .. }
             | Op::CompactFiles(_)

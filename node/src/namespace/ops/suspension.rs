@@ -52,6 +52,9 @@ impl Namespace {
             let had_delegations = self.drop_lock_delegations(session, ino);
             // Lock delegations go first, and alone. The session's locks may be in nobody's way.
             let had_locks = (is_writer || !had_delegations) && self.drop_locks_on(session, ino);
+            // As after the loss of a lock, the client must not write its stores any more.
+            let had_claim = self.drop_store_claim(session, ino);
+            let had_locks = had_locks || had_claim;
             if had_locks || is_writer || had_delegations {
                 self.return_delegation(session, ino)?;
                 let revocation = Revocation { index: self.applied(), had_locks };

@@ -33,7 +33,7 @@ use super::cluster::absences::Absences;
 use super::coherence::admission_queue::{BlockedRead, PendingOp};
 use super::coherence::caching::{Caching, table_max};
 use super::coherence::lock_set;
-use super::coherence::recalls::{OpId, Waiter};
+use super::coherence::recalls::{OpId, Waiter, claim_recall};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp};
 use super::gc::orphans::is_any_open;
 use super::space_holders::SpaceHolders;
@@ -275,6 +275,7 @@ impl Admission {
         if io.has_injected_bug(InjectedBug::ReadersForgotten) && self.caching.queue.acquires(id) {
             conflicts.clear();
         }
+        let conflicts = self.caching.account_for_claims(io, metadata, id, conflicts);
         let must_wait = self.caching.request_recalls(io, metadata, Waiter::Op(id), conflicts);
         if must_wait && !io.has_injected_bug(InjectedBug::RecallIgnored) {
             return Decision::Wait;
@@ -505,6 +506,7 @@ impl Admission {
             || !self.caching.delegations.others_covering(session, ino).is_empty()
             || self.locks.is_wanted_by_other(session, ino)
             || namespace.is_locked_by_other(session, ino)
+            || namespace.is_claimed_by_other(session, ino)
             || namespace.writer(ino).is_some_and(|writer| writer != session)
     }
 }
@@ -575,12 +577,12 @@ impl Admission {
             ) if is_delegated(parent) => IfDelegated::Revoke,
             _ => if_delegated,
         };
-        let Caching { leases, releases, .. } = &mut self.caching;
         if let (IfDelegated::Recall(_), &Query::Attributes { ino }) = (if_delegated, &query)
             && metadata.namespace.writer(ino).is_none()
         {
-            releases.on_committed(ino);
+            self.caching.releases.on_committed(ino);
         }
+        let Caching { leases, releases, .. } = &self.caching;
         let is_spared = |writer| match (if_delegated, &query) {
             (IfDelegated::Revoke, _) => false,
             _ if leases.is_expired(io.now, writer) => true,
@@ -590,6 +592,13 @@ impl Admission {
             (IfDelegated::Recall(_), _) => false,
         };
         let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_spared);
+        let recall = recall.or_else(|| {
+            metadata.namespace.store_claims().next()?;
+            lock_set::first_recall(&metadata.namespace, &query, |ino| {
+                let mut claims = self.caching.claims_in_the_way(&metadata.namespace, session, ino);
+                claims.find(|(claimant, _)| !is_spared(*claimant))
+            })
+        });
         let may_wait = recall.is_some() || matches!(query, Query::Sync(_));
         if may_wait && !self.caching.queue.admits_read(session, &query) {
             return metadata.fail(io, reply_to, Status::Busy);
@@ -677,7 +686,11 @@ impl Admission {
             SyncStage::AllRecalled => return false,
         };
         let recall = |(ino, _)| lock_set::recall_for_reader(namespace, session, ino);
-        let items: Vec<(SessionId, Recall)> = writers.into_iter().filter_map(recall).collect();
+        let mut items = Vec::from_iter(writers.into_iter().filter_map(recall));
+        if stage == SyncStage::Begin {
+            let claims = namespace.store_claims().filter(|(_, it)| !is_abandoned(*it));
+            items.extend(claims.map(|(ino, claimant)| (claimant, claim_recall(ino))));
+        }
         if items.is_empty() {
             return false;
         }

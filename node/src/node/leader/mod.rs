@@ -608,6 +608,9 @@ impl Leader {
                     let files = reads.iter().map(|(ino, _)| *ino);
                     caching.covered_files.discard_changed_pages(&metadata.namespace, files);
                 }
+                if let Op::ClaimStores(Needs(claim)) | Op::ReleaseStores(Needs(claim)) = op {
+                    caching.on_claim_changed(&metadata.namespace, *session, claim.ino);
+                }
                 caching.releases.on_applied(*session, op);
                 locks.on_applied(io.now, *session, op, result);
                 if result.is_ok() {
@@ -721,7 +724,7 @@ impl Leader {
             (Op::Write { ino, .. } | Op::WriteIf(Needs(WriteIf { ino, .. })), Ok(_)) => {
                 let recalls = caching.queue.recalls.of_session(*session);
                 caching.on_writeback_running(namespace, *session, &recalls, io.now);
-                let is_recalled = !recalls.is_empty() && namespace.writer(*ino) == Some(*session);
+                let is_recalled = !recalls.is_empty() && namespace.may_buffer(*session, *ino);
                 if is_recalled { BTreeSet::from([*ino]) } else { BTreeSet::new() }
             }
             // The session committed changes to its delegated directories.

@@ -3,9 +3,11 @@
 
 mod arrays;
 mod bystanders;
+mod exits;
 mod full;
 mod history;
 mod jobs;
+mod pauses;
 mod processes;
 mod ranks;
 mod records;
@@ -56,17 +58,31 @@ fn start_with(
     older_level: Level,
     cache_bytes: Option<usize>,
 ) -> (Run, [Pid; 2]) {
+    start_mounts(seed, linux, older_level, cache_bytes)
+}
+
+/// Like [`start_with`]. Of more than two clients, the last is not a mount.
+fn start_mounts<const N: usize>(
+    seed: u64,
+    linux: Linux,
+    older_level: Level,
+    cache_bytes: Option<usize>,
+) -> (Run, [Pid; N]) {
     let older_nodes = usize::from(older_level < Level::OWN);
     let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
     let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
     let plan = Plan::basic(seed).without_faults();
     let plan =
-        Plan { nodes, zones, clients: 2, mounts: true, older_nodes, older_level, speed, ..plan };
+        Plan { nodes, zones, clients: N, mounts: true, older_nodes, older_level, speed, ..plan };
     let mut run = Run::new(if seed % 7 == 4 { plan.with_workers() } else { plan }, None);
     run.world.cache_bytes = cache_bytes;
     run.form();
-    let mounts = [run.start_client(0), run.start_client(1)];
-    mounts.iter().for_each(|mount| run.world.mount(*mount).set_linux(linux));
+    let mounts = std::array::from_fn(|client| run.start_client(client));
+    for (client, pid) in mounts.into_iter().enumerate() {
+        if run.plan.is_mount(client) {
+            run.world.mount(pid).set_linux(linux);
+        }
+    }
     (run, mounts)
 }
 

@@ -202,6 +202,11 @@ impl AdmissionQueue {
 
     /// Records the operation's lock set, which blocks new delegations on the inodes it changes.
     pub fn set_lock_set(&mut self, id: OpId, lock_set: LockSet) {
+        // The other requests for a claim stop waiting for this session.
+        if let Some(ino) = lock_set.claims {
+            self.make_ready(self.claim_requests(ino));
+        }
+
         for (ino, _) in &lock_set.changes {
             self.changing.entry(*ino).or_default().push(id.session);
         }
@@ -288,10 +293,20 @@ impl AdmissionQueue {
 
     /// Whether a pending operation sets the directory's default ACL.
     pub fn is_setting_default_acl(&self, directory: InodeId) -> bool {
-        let sessions = BTreeSet::from_iter(self.changing.get(&directory).into_iter().flatten());
+        self.changes_to(directory).any(|(_, lock_set)| lock_set.sets_default_acl == Some(directory))
+    }
+
+    /// The pending requests for a store claim on the file.
+    pub fn claim_requests(&self, ino: InodeId) -> Vec<OpId> {
+        let claims = self.changes_to(ino).filter(|(_, lock_set)| lock_set.claims == Some(ino));
+        claims.map(|(id, _)| id).collect()
+    }
+
+    /// The operations that change the inode, and the others of their sessions.
+    fn changes_to(&self, ino: InodeId) -> impl Iterator<Item = (OpId, &LockSet)> {
+        let sessions = BTreeSet::from_iter(self.changing.get(&ino).into_iter().flatten());
         let ops = sessions.into_iter().flat_map(|session| self.ops.range(OpId::all_of(*session)));
-        let mut lock_sets = ops.filter_map(|(_, op)| op.lock_set.as_ref());
-        lock_sets.any(|lock_set| lock_set.sets_default_acl == Some(directory))
+        ops.filter_map(|(id, op)| Some((*id, op.lock_set.as_ref()?)))
     }
 
     /// Whether the operation requests write delegations.
@@ -474,6 +489,20 @@ impl AdmissionQueue {
             }
         }
         Some(recall)
+    }
+
+    /// Reevaluates the session's requests that wait for this recall, other than forks and syncs.
+    pub fn stop_waiting(&mut self, session: SessionId, item: (SessionId, Recall)) {
+        let Some(number) = self.recalls.number_of(&item) else { return };
+        let waiters = self.recalls.take_waiters(number, |waiter| match waiter {
+            Waiter::Op(id) => id.session == session,
+            Waiter::NonEvictingOp(_) => false,
+            Waiter::Read(read) | Waiter::NonEvictingRead(read) => {
+                let read = self.blocked_reads.get(read);
+                read.is_some_and(|it| it.session == session && !matches!(it.query, Query::Sync(_)))
+            }
+        });
+        self.ready.extend(waiters);
     }
 
     /// Returns the sessions that should now be told of progress on a recall.

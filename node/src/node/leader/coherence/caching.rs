@@ -23,7 +23,7 @@ use super::delegations::DelegationTable;
 use super::leases::{LEASE_EXPIRES_AFTER, Leases};
 use super::lock_set;
 use super::reaping::Reaping;
-use super::recalls::{OpId, PendingRecall, Waiter};
+use super::recalls::{OpId, PendingRecall, Waiter, claim_recall};
 use super::reclaims::PendingReclaims;
 use super::releases::Releases;
 use super::silent_holders::{Need, grace_period};
@@ -158,7 +158,9 @@ impl Caching {
         for session in silent {
             self.void_delegations(namespace, session);
             items.retain(|(other, item)| {
-                *other != session || recalls_write_delegation(namespace, session, item)
+                *other != session
+                    || recalls_write_delegation(namespace, session, item)
+                    || recalls_claim(namespace, session, item)
             });
         }
         let waits = !items.is_empty();
@@ -265,6 +267,7 @@ impl Caching {
                 recall.items.iter().any(|item| {
                     matches!(item, Recall::Inode { ino, .. }
                         if namespace.writer(*ino) == Some(session))
+                        || recalls_claim(namespace, session, item)
                 })
             });
             if !waits_for_writer {
@@ -277,6 +280,9 @@ impl Caching {
     fn send_recalls(&mut self, io: &mut Io) {
         for number in self.queue.recalls.take_due(io.now) {
             let Some(recall) = self.queue.recalls.get(number) else { continue };
+            if recall.claimed_file().is_some() {
+                continue;
+            }
             let notice = Notice::Recall { term: self.term, number, items: recall.items.clone() };
             io.notify_session(recall.session, notice);
         }
@@ -320,6 +326,7 @@ impl Caching {
         for read in self.queue.take_expired_reads(now) {
             metadata.fail(io, read.reply_to, Status::Unavailable);
         }
+        self.queue.recalls.note_claim_progress(|session| !self.leases.is_expired(now, session));
         for session in self.queue.take_progress(now) {
             io.report_recall_progress(session, self.term);
         }
@@ -403,7 +410,7 @@ impl Caching {
             Recall::Inode { ino, .. } => Some(*ino),
             Recall::Name { .. } => None,
         });
-        let inos = inos.filter(|ino| namespace.writer(*ino) == Some(holder)).collect();
+        let inos = inos.filter(|ino| namespace.may_buffer(holder, *ino)).collect();
         revoke(io, metadata, &mut self.leases, holder, inos);
     }
 
@@ -537,6 +544,11 @@ fn recalls_write_delegation(namespace: &Namespace, session: SessionId, item: &Re
         if !keep.contains(Delegation::WRITE) && namespace.writer(*ino) == Some(session))
 }
 
+fn recalls_claim(namespace: &Namespace, session: SessionId, item: &Recall) -> bool {
+    matches!(*item, Recall::Inode { ino, .. }
+        if *item == claim_recall(ino) && namespace.has_store_claim(session, ino))
+}
+
 /// Grants.
 impl Caching {
     /// Whether a reply over `link` may grant delegations. The session must be a caching one, with a
@@ -563,6 +575,7 @@ impl Caching {
         let recalls = &self.queue.recalls;
         let accepts_grants = !self.queue.is_changing(ino)
             && !recalls.is_recalled(session, ino, rights)
+            && !namespace.is_claimed_by_other(session, ino)
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
                 None if self.reaping.denies_delegation(namespace, ino) => false,
@@ -602,6 +615,7 @@ impl Caching {
         let is_cacheable = |ino| {
             !queue.is_changing(ino)
                 && namespace.writer(ino).is_none()
+                && namespace.store_claimants(ino).next().is_none()
                 && !queue.recalls.contention.is_contended(ino)
         };
         let bytes_max = table_bytes(namespace);
@@ -625,7 +639,8 @@ impl Caching {
         if let QueryReply::Directory { entries, .. } = answer {
             for entry in entries {
                 entry.attributes_valid =
-                    namespace.writer(entry.attributes.ino).is_none_or(|writer| writer == session);
+                    namespace.writer(entry.attributes.ino).is_none_or(|writer| writer == session)
+                        && !namespace.is_claimed_by_other(session, entry.attributes.ino);
             }
         }
         if !self.may_cache(io, namespace, link, session) {

@@ -35,6 +35,8 @@ pub struct LockSet {
     pub acquires: Vec<InodeId>,
     /// The directory whose default ACL the operation changes.
     pub sets_default_acl: Option<InodeId>,
+    /// The file on which the operation requests a store claim.
+    pub claims: Option<InodeId>,
 }
 
 /// Whether the operation needs no recall, because it changes nothing that other sessions may cache.
@@ -53,6 +55,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
                 | Op::BeginSave(_)
                 | Op::StageTree(_)
                 | Op::MarkRead(_)
+                | Op::ReleaseStores(_)
                 | Op::AdjustCredit(_)
                 | Op::Commit(_)
                 | Op::Batch(_)
@@ -151,6 +154,10 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
             lock_set.change(*ino, Delegation::NONE);
             lock_set.acquires.push(*ino);
         }
+        Op::ClaimStores(Needs(claim)) => {
+            lock_set.change(claim.ino, Delegation::NAMES);
+            lock_set.claims = Some(claim.ino);
+        }
         // These serve to change attributes and links. Files whose data stays delegated to others
         // are dropped from the request before it is proposed.
         Op::AcquireWrites(Needs(inos)) => {
@@ -168,6 +175,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::BeginSave(_)
         | Op::StageTree(_)
         | Op::MarkRead(_)
+        | Op::ReleaseStores(_)
         | Op::AdjustCredit(_)
         | Op::Batch(_)
         | Op::XattrBatch(_) => {}
@@ -377,6 +385,15 @@ pub fn recall_for_query(
 ) -> Option<(SessionId, Recall)> {
     let recall =
         |ino| recall_for_reader(namespace, session, ino).filter(|(writer, _)| !is_spared(*writer));
+    first_recall(namespace, query, recall)
+}
+
+/// Returns the first `recall` of an inode whose current state the query needs.
+pub fn first_recall(
+    namespace: &Namespace,
+    query: &Query,
+    recall: impl Fn(InodeId) -> Option<(SessionId, Recall)>,
+) -> Option<(SessionId, Recall)> {
     match query {
         Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
             recall(*parent).or_else(|| recall(namespace.child(*parent, name)?))

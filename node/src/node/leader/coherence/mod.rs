@@ -13,4 +13,5 @@ pub(crate) mod recalls;
 pub(crate) mod reclaims;
 pub(crate) mod releases;
 pub(crate) mod silent_holders;
+mod store_claims;
 pub(crate) mod subtrees;

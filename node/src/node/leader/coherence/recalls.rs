@@ -96,7 +96,29 @@ impl PendingRecall {
         if self.has_no_deadline {
             return Duration::ZERO;
         }
-        now.since(self.progress_at + limits::SESSION_LEASE)
+        match self.claimed_file() {
+            // A claimant does not know that it is awaited, so it reports no progress.
+            Some(_) => now.since(self.committed_at + limits::FLUSH_WAIT_MAX),
+            None => now.since(self.progress_at + limits::SESSION_LEASE),
+        }
+    }
+
+    /// The file, if this is a [`claim_recall`].
+    pub fn claimed_file(&self) -> Option<InodeId> {
+        self.items.first().and_then(claimed_file)
+    }
+}
+
+/// Stands for the wait for a store claim. It takes no delegation away, and is never sent, because a
+/// mount releases its claim as soon as it can.
+pub fn claim_recall(ino: InodeId) -> Recall {
+    Recall::Inode { ino, keep: Delegation(u8::MAX) }
+}
+
+fn claimed_file(item: &Recall) -> Option<InodeId> {
+    match *item {
+        Recall::Inode { ino, .. } if *item == claim_recall(ino) => Some(ino),
+        _ => None,
     }
 }
 
@@ -149,6 +171,7 @@ impl Recalls {
         for (session, item) in items {
             let existing_number =
                 self.by_item.get(&(session, item.clone())).or_else(|| match item {
+                    _ if claimed_file(&item).is_some() => None,
                     // A full recall of the inode covers this one.
                     Recall::Inode { ino, .. } => {
                         self.by_item.get(&(session, Recall::Inode { ino, keep: Delegation::NONE }))
@@ -170,8 +193,9 @@ impl Recalls {
         self.count_contention(now, &new_items);
         let mut numbers = Vec::new();
         for (session, items) in new_items {
-            let items = Vec::from_iter(items);
-            for items in items.chunks(limits::RECALL_ITEMS_MAX) {
+            let (claims, items): (Vec<_>, _) =
+                items.into_iter().partition(|item| claimed_file(item).is_some());
+            for items in items.chunks(limits::RECALL_ITEMS_MAX).chain(claims.chunks(1)) {
                 let number = self.next_number();
                 items
                     .iter()
@@ -229,6 +253,23 @@ impl Recalls {
     /// Whether `item` is being recalled from the session.
     pub fn contains(&self, session: SessionId, item: &Recall) -> bool {
         self.by_item.contains_key(&(session, item.clone()))
+    }
+
+    pub fn number_of(&self, item: &(SessionId, Recall)) -> Option<u64> {
+        self.by_item.get(item).copied()
+    }
+
+    /// Removes and returns the recall's matching waiters. The recall stays pending.
+    pub fn take_waiters(
+        &mut self,
+        number: u64,
+        matches: impl Fn(&Waiter) -> bool,
+    ) -> BTreeSet<Waiter> {
+        let Some(recall) = self.pending.get_mut(&number) else { return BTreeSet::new() };
+        let taken;
+        (taken, recall.waiters) = recall.waiters.iter().copied().partition(matches);
+        self.end_waits(&taken);
+        taken
     }
 
     /// Whether the operation or read waits for any recall.
@@ -400,6 +441,13 @@ impl Recalls {
         self.on_writeback_running(now, session, number);
         if let Some(recall) = self.pending.get_mut(&number).filter(|it| it.session == session) {
             recall.has_progress = true;
+        }
+    }
+
+    /// A claimant does not know that it is awaited, so its renewals count as progress.
+    pub fn note_claim_progress(&mut self, is_renewing: impl Fn(SessionId) -> bool) {
+        for recall in self.pending.values_mut().filter(|it| it.claimed_file().is_some()) {
+            recall.has_progress |= is_renewing(recall.session);
         }
     }
 

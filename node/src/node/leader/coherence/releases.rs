@@ -56,6 +56,8 @@ impl Releases {
             | Op::Compact { .. }
             | Op::CompactFiles(_)
             | Op::MarkRead(_)
+            | Op::ClaimStores(_)
+            | Op::ReleaseStores(_)
             | Op::SetReservation { .. }
             | Op::AdjustCredit(_) => {}
             Op::ReturnWrite { ino } => self.on_returned(session, *ino),

@@ -42,7 +42,7 @@ use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::message::Recall;
 
 use super::lock_set;
-use super::recalls::OpId;
+use super::recalls::{OpId, claim_recall};
 use crate::namespace::Namespace;
 
 /// Write delegations scanned per event loop iteration, at under a microsecond each. A session is
@@ -114,6 +114,9 @@ struct Pending {
     is_fork: bool,
     is_usage_sum: bool,
     frees_quota: bool,
+    /// The store claims in the subtree when the operation arrived. Waiting for later ones could
+    /// starve it, because they cannot be denied.
+    claims: BTreeMap<(InodeId, SessionId), u64>,
     /// Sessions that have yet to be scanned.
     unchecked: BTreeSet<SessionId>,
     /// Sessions with pending recalls. They are scanned again afterwards.
@@ -143,7 +146,13 @@ struct Pending {
 
 impl Pending {
     fn new(subtree: SubtreeOp, namespace: &Namespace) -> Self {
+        let is_inside = |ino| namespace.is_in(ino, |ancestor| ancestor == subtree.directory);
         Pending {
+            claims: namespace
+                .store_claims()
+                .filter(|(ino, _)| is_inside(*ino))
+                .filter_map(|(ino, it)| Some(((ino, it), namespace.store_claim_number(it, ino)?)))
+                .collect(),
             directory: subtree.directory,
             is_fork: subtree.is_fork,
             is_usage_sum: subtree.is_usage_sum,
@@ -269,6 +278,17 @@ impl SubtreeOps {
         if !is_awaiting {
             pending.unchecked.append(&mut pending.recalled);
         }
+
+        pending.claims.retain(|&(ino, session), number| {
+            namespace.store_claim_number(session, ino) == Some(*number)
+        });
+        let awaited = pending.claims.keys().filter(|(_, session)| !is_silent(*session));
+        let recalls = Vec::from_iter(awaited.map(|(ino, session)| (*session, claim_recall(*ino))));
+        // Later, the subtree may be quiesced, so that a claimant could not write.
+        if !recalls.is_empty() && pending.round_entries == 0 {
+            return SubtreeAction::Recall(recalls);
+        }
+
         loop {
             if pending.fenced_at.is_some_and(|index| log.applied < index) {
                 self.awaiting_log.insert(id);
@@ -327,7 +347,7 @@ impl SubtreeOps {
 
     /// Whether the fork lacks the unflushed changes of an expired session.
     pub fn is_partial(&self, id: OpId) -> bool {
-        self.pending.get(&id).is_some_and(|pending| !pending.silent.is_empty())
+        self.pending.get(&id).is_some_and(|it| !it.silent.is_empty() || !it.claims.is_empty())
     }
 
     /// Injected bug: skips the repeated scans.

@@ -1,0 +1,113 @@
+//! The table of [store claims](dfs_proto::wire::internal::store_claims). It is replicated, because
+//! a new leader must keep readers waiting even for a mount that it has not heard from.
+
+use dfs_proto::status::Status;
+use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::store_claims::StoreClaim;
+use dfs_proto::wire::namespace::OpReply;
+
+use crate::namespace::state::Namespace;
+
+/// The table is part of the header, which must fit into one row of a Raft snapshot.
+const STORE_CLAIMS_MAX: usize = 4096;
+
+impl Namespace {
+    pub(crate) fn store_claims(&self) -> impl Iterator<Item = (InodeId, SessionId)> {
+        self.header.store_claims.0.keys().copied()
+    }
+
+    pub(crate) fn store_claimants(&self, ino: InodeId) -> impl Iterator<Item = SessionId> {
+        let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
+        self.header.store_claims.0.range(all).map(|((_, session), _)| *session)
+    }
+
+    pub(crate) fn has_store_claim(&self, session: SessionId, ino: InodeId) -> bool {
+        self.header.store_claims.0.contains_key(&(ino, session))
+    }
+
+    pub(crate) fn store_claim_number(&self, session: SessionId, ino: InodeId) -> Option<u64> {
+        self.header.store_claims.0.get(&(ino, session)).copied()
+    }
+
+    pub(crate) fn is_claimed_by_other(&self, session: SessionId, ino: InodeId) -> bool {
+        self.store_claimants(ino).any(|other| other != session)
+    }
+
+    /// Whether the session may have changes to the inode that are not in the log.
+    pub(crate) fn may_buffer(&self, session: SessionId, ino: InodeId) -> bool {
+        self.writer(ino) == Some(session) || self.has_store_claim(session, ino)
+    }
+
+    /// Errors: `Busy` while the table is full, and those for an inode that is not a file.
+    pub(in crate::namespace) fn claim_stores(
+        &mut self,
+        session: SessionId,
+        StoreClaim { ino, number }: StoreClaim,
+    ) -> Result<OpReply, Status> {
+        self.file(ino)?;
+        let is_full = self.header.store_claims.0.len() >= STORE_CLAIMS_MAX;
+        if is_full && !self.has_store_claim(session, ino) {
+            return Err(Status::Busy);
+        }
+
+        let latest = self.header.store_claims.0.entry((ino, session)).or_default();
+        *latest = number.max(*latest);
+        Ok(OpReply::Done)
+    }
+
+    pub(in crate::namespace) fn release_stores(
+        &mut self,
+        session: SessionId,
+        StoreClaim { ino, number }: StoreClaim,
+    ) -> OpReply {
+        let latest = self.store_claim_number(session, ino);
+        if latest.is_some_and(|latest| latest <= number) {
+            self.drop_store_claim(session, ino);
+        }
+        OpReply::Done
+    }
+
+    /// Returns whether the session had the claim.
+    pub(super) fn drop_store_claim(&mut self, session: SessionId, ino: InodeId) -> bool {
+        self.header.store_claims.0.remove(&(ino, session)).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::namespace::tests::{SESSION, World};
+
+    fn world_with_file() -> (World, InodeId) {
+        let mut world = World::new();
+        world.raise_level();
+        let ino = world.file("array");
+        (world, ino)
+    }
+
+    #[test]
+    fn late_requests_do_not_end_a_newer_claim() {
+        let (mut world, ino) = world_with_file();
+        let [old, new] = [1, 2].map(|number| StoreClaim { ino, number });
+        let namespace = &mut world.namespace;
+
+        namespace.claim_stores(SESSION, new).unwrap();
+        namespace.claim_stores(SESSION, old).unwrap();
+        namespace.release_stores(SESSION, old);
+        assert!(namespace.has_store_claim(SESSION, ino));
+
+        namespace.release_stores(SESSION, new);
+        assert!(!namespace.has_store_claim(SESSION, ino));
+    }
+
+    #[test]
+    fn a_full_table_delays_only_new_claims() {
+        let (mut world, ino) = world_with_file();
+        let (claim, max) = (StoreClaim { ino, number: 1 }, STORE_CLAIMS_MAX as u64);
+        let mut claim_by = |session| world.namespace.claim_stores(SessionId(session), claim);
+
+        assert!((0..max).all(|session| claim_by(session).is_ok()));
+        assert_eq!(claim_by(max), Err(Status::Busy));
+        assert_eq!(claim_by(0), Ok(OpReply::Done));
+    }
+}

@@ -1,0 +1,17 @@
+//! A *store claim* tells the leader that a mount holds stores into a mapped file, which no write
+//! delegation covers. Until it is released, only sessions with a claim may use the file.
+
+use serde::{Deserialize, Serialize};
+
+use crate::level::Level;
+use crate::types::InodeId;
+
+/// First protocol level with `Op::ClaimStores` and `Op::ReleaseStores`.
+pub const STORE_CLAIMS_SINCE: Level = Level::new(29);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreClaim {
+    pub ino: InodeId,
+    /// Increases with each claim of the session, so that a late release cannot end a newer one.
+    pub number: u64,
+}

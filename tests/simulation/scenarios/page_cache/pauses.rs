@@ -1,0 +1,162 @@
+//! Mounts that lose their lease while they share mapped pages. A mount writes only bytes that its
+//! own programs have changed. If it cannot tell which those are, its own program gets the error.
+
+use std::time::Duration;
+
+use dfs_proto::level::Level;
+use dfs_proto::random::Random;
+use dfs_proto::types::InodeId;
+use libc::{O_DIRECT, O_RDONLY};
+
+use super::arrays::check_content;
+use super::jobs::{Job, create_with, open, run_job};
+use super::ranks::map_array;
+use super::verdict::Verdict;
+use super::{cache_bytes, for_seeds, start_with};
+use crate::calls::write;
+use crate::kernel::{Linux, OpenFile};
+use crate::run::Run;
+use crate::world::SECOND;
+use crate::world::network::Pid;
+
+const ROW: usize = 3072;
+const SIZE: usize = 24 * ROW;
+const OLD: u8 = 9;
+
+/// Two mounts that own alternate rows. The first has stored into its own, and will be absent.
+struct Scene {
+    run: Run,
+    mounts: [Pid; 2],
+    file: OpenFile,
+    /// Another file that the first mount has cached.
+    unrelated: InodeId,
+    is_cut_off: bool,
+}
+
+/// Fills the rank's rows with its number.
+fn store_rows(run: &mut Run, mount: Pid, rank: u8) -> OpenFile {
+    run_job(run, mount, async move |kernel| {
+        let (file, mapping) = map_array(&kernel).await?;
+        for at in (usize::from(rank) * ROW..SIZE).step_by(2 * ROW) {
+            kernel.store(mapping, at as u64, &[rank; ROW]).await?;
+        }
+        Ok(file)
+    })
+}
+
+impl Scene {
+    /// The first mount has no shadow copies of the first `cached` bytes.
+    fn new(seed: u64, linux: Linux, cache_bytes: Option<usize>, cached: u64) -> Self {
+        let mut random = Random::new(seed);
+        let level = if random.below(4) == 0 { Level::new(28) } else { Level::OWN };
+        let (mut run, mounts) = start_with(seed, linux, level, cache_bytes);
+        let unrelated = create_with(&mut run, mounts[1], "unrelated", b"old");
+        create_with(&mut run, mounts[1], "array", &[OLD; SIZE]);
+
+        run_job(&mut run, mounts[0], async move |kernel| {
+            open(&kernel, "unrelated", O_RDONLY).await?;
+            if cached > 0 {
+                kernel.read(open(&kernel, "array", O_RDONLY).await?, 0..cached).await?;
+            }
+            Ok(())
+        });
+        let file = store_rows(&mut run, mounts[0], 0);
+        Scene { run, mounts, file, unrelated, is_cut_off: random.below(2) == 0 }
+    }
+
+    fn while_absent(&mut self, work: impl FnOnce(&mut Run)) {
+        let host = self.run.plan.client_host(0);
+        if self.is_cut_off {
+            (0..3).for_each(|node| self.run.world.block(host, node));
+            work(&mut self.run);
+            for node in 0..3 {
+                self.run.world.drop_stalled(host, node);
+                self.run.world.unblock(host, node);
+            }
+        } else {
+            self.run.world.pause(self.mounts[0]);
+            work(&mut self.run);
+            self.run.world.resume(self.mounts[0]);
+        }
+    }
+
+    /// Whether the first mount's `msync` succeeds.
+    fn sync(&mut self, after: Duration) -> bool {
+        let file = self.file;
+        run_job(&mut self.run, self.mounts[0], async move |kernel| {
+            kernel.sleep(after).await;
+            Ok(kernel.sync(file).await.is_ok())
+        })
+    }
+}
+
+#[test]
+fn an_absent_mount_keeps_the_rows_of_another() {
+    for_seeds(20, |seed, linux, _| {
+        let mut random = Random::new(!seed);
+        let mut scene = Scene::new(seed, linux, cache_bytes(seed), random.below(2 * SIZE as u64));
+        let healthy = scene.mounts[1];
+        scene.while_absent(|run| {
+            let file = store_rows(run, healthy, 1);
+            run_job(run, healthy, async move |kernel| kernel.sync(file).await);
+        });
+
+        let is_synced = scene.sync(Duration::from_secs(random.below(3)));
+        scene.run.run_for(5 * SECOND);
+        let found = run_job(&mut scene.run, healthy, async |kernel| {
+            kernel.read(open(&kernel, "array", O_RDONLY | O_DIRECT).await?, 0..SIZE as u64).await
+        });
+        assert_eq!(found.bytes.len(), SIZE);
+        for (at, byte) in found.bytes.into_iter().enumerate() {
+            let owner = (at / ROW % 2) as u8;
+            let is_reported_loss = owner == 0 && byte == OLD && !is_synced;
+            assert!(byte == owner || is_reported_loss, "byte {at} of rank {owner} is {byte}");
+        }
+
+        // The mount can store again.
+        scene.sync(Duration::ZERO);
+        scene.file = store_rows(&mut scene.run, scene.mounts[0], 0);
+        assert!(scene.sync(Duration::ZERO));
+        let expected = Vec::from_iter((0..SIZE).map(|at| (at / ROW % 2) as u8));
+        check_content(&mut scene.run, healthy, &expected);
+        Verdict::Correct
+    });
+}
+
+#[test]
+fn stores_outlast_the_lease_if_nobody_changes_their_file() {
+    for_seeds(10, |seed, linux, _| {
+        let mut scene = Scene::new(seed, linux, cache_bytes(seed), SIZE as u64);
+        let (healthy, unrelated) = (scene.mounts[1], scene.unrelated);
+        scene.while_absent(|run| _ = run.call_ok(healthy, write(unrelated, &"new".into())));
+
+        assert!(scene.sync(Duration::from_secs(seed % 3)));
+        let expected = Vec::from_iter((0..SIZE).map(|at| [0, OLD][at / ROW % 2]));
+        check_content(&mut scene.run, healthy, &expected);
+        Verdict::Correct
+    });
+}
+
+/// The program gives up, so the leader cannot know of the stores that its mount keeps.
+#[test]
+fn stores_from_an_outage_give_way_to_later_writes() {
+    for_seeds(5, |seed, linux, _| {
+        let mut scene = Scene { is_cut_off: true, ..Scene::new(seed, linux, None, 0) };
+        let ([absent, healthy], file) = (scene.mounts, scene.file);
+        let sync = Job::start(&mut scene.run, absent, async move |kernel| {
+            kernel.sleep(Duration::from_millis(100)).await;
+            Ok(kernel.sync(file).await)
+        });
+
+        let mut was_written = false;
+        scene.while_absent(|run| {
+            was_written = sync.join(run).is_ok();
+            run.call_ok(healthy, write(file.ino, &vec![7; SIZE].into()));
+        });
+        scene.run.run_for(15 * SECOND);
+
+        check_content(&mut scene.run, healthy, &[7; SIZE]);
+        assert_eq!(scene.sync(Duration::ZERO), was_written, "the loss must be reported");
+        Verdict::Correct
+    });
+}
