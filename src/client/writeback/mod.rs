@@ -505,9 +505,9 @@ impl Writeback {
     }
 
     /// Until when the file's running commit may wait for a sequential writer's next slots.
-    pub(crate) fn stream_deadline(&self, cluster: &Cluster, ino: InodeId) -> Option<Time> {
+    pub(crate) fn hold_deadline(&self, cluster: &Cluster, ino: InodeId) -> Option<Time> {
         let now = cluster.now();
-        self.dirty.stream_due(ino).filter(|due| {
+        self.dirty.sequential_due(ino).filter(|due| {
             now < *due
                 && !self.dirty.is_due(now, ino)
                 // These slots could not join the commit, and have to wait for it.

@@ -8,6 +8,11 @@
 //!   [small files](super::small_files).
 //! - Small write-throughs form a group if they are submitted together, like the modified parts of
 //!   a mapped page.
+//!
+//! Two other queues hold ready commits, for other reasons. [`super::group_commit`] waits for the
+//! previous reply, and sends a request in which each file fails on its own. [`super::streams`] also
+//! orders pieces that are not ready yet, keeps that order across retries, and fails them together,
+//! whereas a write leaves its group after one attempt. A common queue would need all three rules.
 
 use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits;
@@ -27,20 +32,20 @@ use crate::requests::RequestPurpose;
 
 impl DataPath {
     /// Until when a writeback's next commit waits for more slots. `None` if it does not.
-    pub(super) fn stream_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
+    pub(super) fn hold_deadline(&self, cluster: &Cluster, id: CallId) -> Option<Time> {
         let write = self.table.write(id).filter(|write| write.has_room())?;
-        self.writeback.stream_deadline(cluster, write.ino)
+        self.writeback.hold_deadline(cluster, write.ino)
     }
 
     /// Releases held commits that have no reason to wait any longer. Returns whether there were
     /// any.
     pub(crate) fn release_held_commits(&mut self, cluster: &mut Cluster) -> bool {
         let mut next = Time::NEVER;
-        let released = self.held.streams.iter().copied().find(|id| {
-            self.stream_deadline(cluster, *id).inspect(|until| next = next.min(*until)).is_none()
+        let released = self.held.sequential.iter().copied().find(|id| {
+            self.hold_deadline(cluster, *id).inspect(|until| next = next.min(*until)).is_none()
         });
         if let Some(id) = released {
-            self.held.streams.remove(&id);
+            self.held.sequential.remove(&id);
             self.note_ready(cluster, id);
             return true;
         }

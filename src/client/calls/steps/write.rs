@@ -289,8 +289,8 @@ impl DataPath {
     /// cases the commit waits longer, until the entry is applied: [`Write::may_follow_batch`] is
     /// false, or a pending entry sets the file's size.
     pub(super) fn note_ready(&mut self, cluster: &mut Cluster, id: CallId) {
-        if self.stream_deadline(cluster, id).is_some() {
-            self.held.streams.insert(id);
+        if self.hold_deadline(cluster, id).is_some() {
+            self.held.sequential.insert(id);
             return;
         }
         let Some(write) = self.table.write_mut(id).filter(|write| write.is_ready()) else { return };

@@ -22,7 +22,8 @@ pub(crate) enum Group {
 /// The writes whose next commit is ready and held back.
 #[derive(Default)]
 pub(crate) struct HeldCommits {
-    pub(crate) streams: BTreeSet<CallId>,
+    /// The writebacks of sequential writers, which wait for more data.
+    pub(crate) sequential: BTreeSet<CallId>,
     pub(crate) grouped: BTreeSet<(Group, CallId)>,
     /// When `grouped` stops waiting for uploads, which may keep failing.
     pub(crate) grouped_until: Time,

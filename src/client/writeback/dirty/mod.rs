@@ -391,7 +391,7 @@ impl DirtyFiles {
     }
 
     /// When the first in-flight bytes are due, if they were taken before that time.
-    pub(crate) fn stream_due(&self, ino: InodeId) -> Option<Time> {
+    pub(crate) fn sequential_due(&self, ino: InodeId) -> Option<Time> {
         let dirty = self.files.get(&ino)?;
         let (range, due) = dirty.taken_early.first()?;
         range.contains(&dirty.in_flight.first()?.0).then_some(*due)
