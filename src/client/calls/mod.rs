@@ -65,7 +65,6 @@ use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
 use crate::metadata::read_times::FileTimes;
 use crate::requests::{RequestPurpose, Target};
-use crate::shortage::space_timeout;
 use crate::writeback::dirty::{CommitScope, DirtySnapshot};
 use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
 
@@ -510,9 +509,8 @@ impl Calls {
         let awaits_calls = self.data.table.awaits_calls(id);
         let Some(running) = self.data.table.get_mut(id) else { return };
         // A commit that lacks space is no reason to wait as long as for a silent cluster.
-        let timeout = cluster.io.config.op_timeout;
         let deadline = match self.data.writeback.failure_for(id) {
-            Some(Status::NoSpace) => running.deadline - (timeout - space_timeout(timeout)),
+            Some(Status::NoSpace) => cluster.io.space_deadline(running.deadline),
             _ => running.deadline,
         };
 
