@@ -48,6 +48,11 @@ pub fn disable_kernel_caches(fs: &mut Fs) {
     fs.kernel_cache.disable();
 }
 
+/// Whether direct files are opened with `FOPEN_PARALLEL_DIRECT_WRITES`.
+pub fn allows_parallel_writes(fs: &Fs) -> bool {
+    fs.kernel_cache.allows_parallel_writes()
+}
+
 /// Makes the mount record what a successor needs.
 pub fn start_ledger(fs: &mut Fs) {
     fs.start_ledger();

@@ -15,6 +15,9 @@ pub struct KernelProfile {
     pub keeps_invalid_names: bool,
     /// Whether files opened with `FOPEN_DIRECT_IO` can have shared mappings.
     pub can_map_uncached: bool,
+    /// Whether the kernel keeps `FOPEN_PARALLEL_DIRECT_WRITES` apart from shared mappings, as it
+    /// does from Linux 6.9.
+    pub has_io_modes: bool,
     /// Whether copy_file_range(2) always raises the size, as it does from Linux 5.17.
     pub copies_raise_size: bool,
     /// Whether an invalidation queues writebacks without waiting for them.

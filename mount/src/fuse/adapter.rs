@@ -59,6 +59,7 @@ use crate::fuse::syscall_probe::Prober;
 /// The first FUSE protocol version with FUSE_NOTIFY_INC_EPOCH, which invalidates all dentries.
 const INC_EPOCH_MIN_VERSION: Version = Version(7, 44);
 const LINUX_5_17_VERSION: Version = Version(7, 36);
+const LINUX_6_9_VERSION: Version = Version(7, 40);
 /// From this version on, an invalidation waits for all writebacks of its pages.
 const AWAITED_WRITEBACK_MIN_VERSION: Version = Version(7, 45);
 
@@ -197,6 +198,7 @@ impl Filesystem for FuseHandler {
             queue: needs_markers.then(|| self.queue.clone()),
             background_max: background_max.min(unprivileged_background_max()),
             is_old: config.kernel_abi() < LINUX_5_17_VERSION,
+            has_io_modes: config.kernel_abi() >= LINUX_6_9_VERSION,
             can_expire: config.capabilities().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY),
         });
         let can_map = flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);

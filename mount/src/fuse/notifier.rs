@@ -87,6 +87,7 @@ pub(crate) struct Features {
     pub background_max: u16,
     /// Whether it precedes Linux 5.17.
     pub is_old: bool,
+    pub has_io_modes: bool,
 }
 
 /// A notification that was sent, or a wait that has ended.

@@ -46,6 +46,17 @@ pub enum PendingReply {
 impl PendingReply {
     /// Sends the reply. For a listing, returns how many entries the kernel accepted.
     pub fn send(self, reply: &Reply, policy: &CachePolicy, cluster: Option<ClusterId>) -> usize {
+        self.send_with(reply, policy, cluster, FopenFlags::empty())
+    }
+
+    /// Like [`Self::send`]. A regular file is opened with `file_flags` besides those of the policy.
+    pub(super) fn send_with(
+        self,
+        reply: &Reply,
+        policy: &CachePolicy,
+        cluster: Option<ClusterId>,
+        file_flags: FopenFlags,
+    ) -> usize {
         match (self, reply) {
             (PendingReply::Empty(object), Reply::Done) => object.ok(),
             (PendingReply::Data(object), Reply::Bytes(bytes)) => object.data(bytes),
@@ -72,7 +83,11 @@ impl PendingReply {
                 object.attr(&policy.attributes, &file_attributes(attributes))
             }
             (PendingReply::Open { object, directory }, Reply::Opened(handle)) => {
-                object.opened(FileHandle(handle.0), open_flags(directory, policy.content));
+                let flags = open_flags(directory, policy.content);
+                object.opened(
+                    FileHandle(handle.0),
+                    if directory { flags } else { flags | file_flags },
+                );
             }
             (PendingReply::Create(object), Reply::Created(handle, attributes)) => {
                 let generation = generation(attributes.ino, cluster);
@@ -83,7 +98,7 @@ impl PendingReply {
                     &attributes,
                     generation,
                     FileHandle(handle.0),
-                    open_flags(false, policy.content),
+                    open_flags(false, policy.content) | file_flags,
                 );
             }
             (PendingReply::Write(object), Reply::Written(length)) => object.written(*length),

@@ -18,6 +18,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::LockWait;
 use dfs_runtime::clock;
+use fuser::FopenFlags;
 
 use crate::fs::kernel_cache::BACKGROUND_MAX;
 use crate::fs::requests::{CachePolicy, Context, Reply, Request};
@@ -160,6 +161,7 @@ impl Server {
                 can_expire_dentries: false,
                 keeps_invalid_names: false,
                 can_map_uncached: true,
+                has_io_modes: false,
                 copies_raise_size: true,
                 queues_writebacks: false,
                 background_max: BACKGROUND_MAX,
@@ -277,7 +279,12 @@ impl Server {
                 Task::<Self>::new(send, |this, now, token| this.fs.on_reply_sent(now, token));
             return self.reply_tasks.push_back(task);
         }
-        let entries_taken = reply_object.send(&reply, &policy, cluster);
+
+        let mut file_flags = FopenFlags::empty();
+        if internal::allows_parallel_writes(&self.fs) {
+            file_flags |= FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES;
+        }
+        let entries_taken = reply_object.send_with(&reply, &policy, cluster, file_flags);
         if let Reply::Listing(listing) = &reply {
             self.fs.on_listing_taken(listing, entries_taken);
         }
@@ -433,6 +440,7 @@ impl Machine for Server {
                 let Notifier { features, own_mount, .. } = self.notifier.insert(notifier);
                 let kernel = KernelProfile {
                     can_expire_dentries: features.can_expire,
+                    has_io_modes: features.has_io_modes,
                     copies_raise_size: !features.is_old,
                     queues_writebacks: features.queue.is_some(),
                     background_max: features.background_max,

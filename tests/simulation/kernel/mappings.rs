@@ -24,6 +24,9 @@ impl Kernel {
             self.drop_pages(file.ino, ALL_PAGES).await;
         }
         self.state(|state| state.inode(file.ino).writeback.handles.insert(file.handle));
+
+        // `fuse_file_cached_io_open`.
+        self.wait_until(|state| state.inodes[&file.ino].parallel_writes == 0).await;
         Some(Mapping(file))
     }
 

@@ -199,6 +199,8 @@ impl Mount {
     /// FUSE_INIT: tells the daemon what the kernel supports.
     fn initialize(&mut self) {
         internal::configure(&mut self.fs, self.kernel.linux().profile());
+        let is_allowed = internal::allows_parallel_writes(&self.fs);
+        self.kernel.state(|state| state.has_parallel_writes = is_allowed);
     }
 
     pub fn client(&self) -> &dfs_client::Core {

@@ -150,6 +150,8 @@ pub struct Inode {
     pub lookups: u64,
     /// Whether a cached write is in progress.
     pub has_cached_write: bool,
+    /// Number of direct writes that share the inode lock.
+    pub parallel_writes: u32,
     /// Number of cached writes that failed.
     pub failed_writes: u64,
 }
@@ -167,6 +169,7 @@ impl Inode {
             writeback: Writeback::default(),
             lookups: 1,
             has_cached_write: false,
+            parallel_writes: 0,
             failed_writes: 0,
         }
     }
@@ -203,6 +206,8 @@ pub struct State {
     /// The running task. Each task represents a thread, and 0 the daemon.
     pub thread: u32,
     pub hides_threads: bool,
+    /// Whether all files are opened with `FOPEN_PARALLEL_DIRECT_WRITES`.
+    pub has_parallel_writes: bool,
     /// The threads that are removing dentries, their directory, and whether they await its lock.
     pub removals: BTreeMap<u32, (InodeId, bool)>,
     /// How long those threads may lack a CPU, whatever the load.
@@ -244,6 +249,7 @@ impl State {
             now,
             thread: 0,
             hides_threads: false,
+            has_parallel_writes: false,
             removals: BTreeMap::new(),
             removal_delay: Default::default(),
             acls: BTreeMap::new(),

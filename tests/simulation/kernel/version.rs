@@ -28,6 +28,7 @@ impl Linux {
             can_expire_dentries: self >= Linux::V6_12,
             keeps_invalid_names: !self.locks_any_parent(),
             can_map_uncached: self.maps_direct_files(),
+            has_io_modes: self >= Linux::V6_12,
             copies_raise_size: self > Linux::V4_18,
             queues_writebacks: self.has_temporary_pages(),
             background_max: self.background_max(),

@@ -30,6 +30,13 @@ impl Write {
 impl Kernel {
     /// pwrite(2), or write(2) with `O_APPEND`.
     pub async fn write(&self, file: OpenFile, at: WriteAt, bytes: Bytes) -> Result<(), Status> {
+        if let WriteAt::Offset(offset) = at {
+            let write = Write { file, kind: WriteKind::At, offset, bytes: bytes.clone() };
+            if let Some(result) = self.try_parallel_write(write).await {
+                return result;
+            }
+        }
+
         let _lock = self.lock(file.ino, Mode::Exclusive).await;
         let (offset, kind) = match at {
             WriteAt::Offset(offset) => (offset, WriteKind::At),
@@ -69,6 +76,30 @@ impl Kernel {
         self.drop_pages(ino, pages_of(&(0..length))).await;
         self.state(|state| state.on_written(ino, length));
         Ok(())
+    }
+
+    /// `fuse_dio_lock`. Returns `None` if the write needs the exclusive lock.
+    async fn try_parallel_write(&self, write: Write) -> Option<Result<(), Status>> {
+        let (ino, end) = (write.file.ino, write.range().end);
+        let may_share = || {
+            self.state(|state| {
+                let is_mapped = !state.inodes[&ino].writeback.handles.is_empty();
+                state.has_parallel_writes && !is_mapped && end <= state.size(ino)
+            })
+        };
+        if !may_share() {
+            return None;
+        }
+
+        let _lock = self.lock(ino, Mode::Shared).await;
+        if !may_share() {
+            return None;
+        }
+
+        self.state(|state| state.inode(ino).parallel_writes += 1);
+        let result = self.write_direct(write).await;
+        self.state(|state| state.inode(ino).parallel_writes -= 1);
+        Some(result)
     }
 
     /// `fuse_direct_write_iter`.

@@ -54,7 +54,7 @@ pub(super) struct File {
     /// Requests up to this one are certainly superseded.
     superseded: Token,
     /// A thread that may have yet to apply a reply that cannot be superseded, and that sets the
-    /// size. It holds the inode lock until then.
+    /// size. It holds the inode lock until then. It is 0 if it is unknown, or one of several.
     resizing_thread: Option<u32>,
     /// Whether such a reply has become outdated, and can undo a refresh, or even a truncation.
     may_revert: bool,
@@ -237,6 +237,13 @@ impl File {
         self.resizing_thread = Some(thread);
     }
 
+    /// Like [`File::on_size_raised`]. Direct writes may share the inode lock, so this one does not
+    /// prove that an earlier one has returned.
+    pub fn on_direct_write(&mut self, thread: u32, end: u64) {
+        let is_alone = self.resizing_thread.is_none_or(|other| other == thread);
+        self.on_size_raised(if is_alone { thread } else { 0 }, end);
+    }
+
     /// Records a short read, which the kernel takes as the end of the file.
     pub fn on_short_read(&mut self, clock: Token, token: Token, end: u64) {
         self.on_size_sent(token, end.min(self.kernel_size));
@@ -316,5 +323,23 @@ impl File {
         }
         self.is_resized = false;
         std::mem::take(&mut self.stale)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::translate::test_attributes;
+
+    #[test]
+    fn a_parallel_write_may_still_undo_a_truncation() {
+        for (writers, may_revert) in [([2, 2], false), ([1, 2], true)] {
+            let mut file = File::new(&Attributes { size: 100, ..test_attributes() }, Token(1));
+            writers.into_iter().for_each(|thread| file.on_direct_write(thread, 100));
+            file.on_thread_seen(2);
+
+            file.infer_size(Token(2), 10);
+            assert_eq!(file.take_may_revert(), may_revert, "{writers:?}");
+        }
     }
 }

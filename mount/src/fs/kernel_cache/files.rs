@@ -509,6 +509,10 @@ impl Files {
                 }
             }
             (
+                &InFlight::Write { offset, mapped: false, paged: false, .. },
+                &Reply::Written(length @ 1..),
+            ) => file.on_direct_write(thread, offset.saturating_add(length.into())),
+            (
                 &(InFlight::Write { offset, mapped: false, .. }
                 | InFlight::ModifyRange { size_min: offset, .. }),
                 &Reply::Written(length @ 1..),

@@ -136,6 +136,8 @@ pub struct KernelCache {
     write_back_recalls: BTreeSet<u64>,
     /// Whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`.
     can_map_uncached: bool,
+    /// See [`KernelProfile::has_io_modes`].
+    has_io_modes: bool,
     /// Read replies of at least this size are sent asynchronously.
     async_reply_bytes_min: Option<usize>,
     /// The reads whose asynchronous replies are not sent yet. Their pages are still locked.
@@ -312,6 +314,7 @@ impl KernelCache {
         // No flag shows this, and stable kernels get features of that time as backports.
         self.names.drops_missing_sources = !kernel.queues_writebacks;
         self.can_map_uncached = kernel.can_map_uncached;
+        self.has_io_modes = kernel.has_io_modes;
         self.can_visit = kernel.can_visit;
         self.files.is_old_kernel = !kernel.copies_raise_size;
         self.drains.uses_markers = kernel.queues_writebacks;
@@ -330,6 +333,15 @@ impl KernelCache {
 
     pub(crate) fn disable(&mut self) {
         self.is_disabled = true;
+    }
+
+    /// Whether files are opened with `FOPEN_PARALLEL_DIRECT_WRITES`, so that writes within the size
+    /// share the inode lock.
+    ///
+    /// This needs `nocache`, because a cached open waits for those writes. A recall may need such
+    /// an open for its visit, while the writes wait for another mount in the same position.
+    pub(crate) fn allows_parallel_writes(&self) -> bool {
+        self.is_disabled && self.has_io_modes
     }
 
     pub(super) fn set_timeout(&mut self, timeout: Duration) {

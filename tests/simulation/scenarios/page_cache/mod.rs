@@ -7,6 +7,7 @@ mod exits;
 mod full;
 mod history;
 mod jobs;
+mod parallel_writes;
 mod pauses;
 mod processes;
 mod ranks;
