@@ -33,3 +33,8 @@ pub const NODES: &str = "system.dfs.nodes";
 pub const ORIGIN: &str = "system.dfs.origin";
 /// `VERSION IS_SNAPDIR IS_PARTIAL`: the attributes of an inode that stat(2) has no fields for.
 pub const INODE: &str = "system.dfs.inode";
+/// Empty. Reading it waits for the silent clients that may have buffered changes in the subtree.
+pub const SETTLED: &str = "system.dfs.settled";
+/// With an offset appended, `END DIGEST` of the file's extents from there to `END`. Equal values
+/// from one mount mean equal data. The prefix `user` makes Linux require read permission.
+pub const LAYOUT: &str = "user.dfs.layout.";

@@ -31,7 +31,7 @@ pub mod internal {
     pub use crate::discovery::large_packets::drops_large_packets;
     pub use crate::discovery::mounted::{
         CLUSTER_ATTRIBUTE, admits, choose_from_here, choose_mounted, cluster_of, listed_nodes,
-        own_process_of, secret_in, working_mount,
+        own_process_of, passed_over, secret_in, working_mount,
     };
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;

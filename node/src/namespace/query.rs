@@ -146,6 +146,7 @@ impl Namespace {
             | Query::Space
             | Query::SpaceIn(_)
             | Query::Sync(_)
+            | Query::AwaitSilentWriters(_)
             | Query::TestLock { .. }
             | Query::LeaveLockQueue { .. } => Err(Status::NotSupported),
         }

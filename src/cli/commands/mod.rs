@@ -112,6 +112,13 @@ fn name_shortage(store: &Store, operands: &Operands, failure: Failure) -> Failur
 
 fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), Failure> {
     let json = global.json;
+    // A shell has one session for all of its commands.
+    if operands.are_all_local()
+        && let Some(mount) = route::mount_for_reader(global, store, operands)
+    {
+        return keyless::run(Some(&mount), operands, json);
+    }
+
     let command = operands.command;
     let resolve = |path: &OsString| operands.resolve(store, path);
     let each = |paths: &[OsString], action: &dyn Fn(&TreePath) -> Result<(), Failure>| {

@@ -15,8 +15,8 @@ use dfs_proto::types::Address;
 use dfs_proto::wire::access::Access;
 use dfs_runtime::discovery::{local_node, probe};
 use dfs_runtime::internal::{
-    admits, choose_from_here, choose_mounted, cluster_of, is_among, listed_nodes, secret_for,
-    secret_in, working_mount,
+    admits, choose_from_here, choose_mounted, cluster_of, is_among, listed_nodes, passed_over,
+    secret_for, secret_in, working_mount,
 };
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::secret::SecretFile;
@@ -52,17 +52,46 @@ pub fn choose(global: &Global, operands: &mut Operands) -> Result<Route, Failure
         mounts => for_paths_into(mounts, global, operands)?,
     };
 
-    // A key that the user did not ask for must not take away what the mount allows.
-    if let Route::Direct(connection) = &route
-        && may_use_mount(global, operands.command)
-        && operands.list.iter().any(|it| it.role != Role::Read)
-        && has_reader_key(&connection.global)
-        && let Some(mount) = operands.entered_mounts().pop().or_else(|| implied_mount(operands))
-        && serves(&connection.store, &mount).unwrap_or(false)
-    {
-        return Ok(Route::Mount(Some(mount)));
+    if let Route::Direct(connection) = &route {
+        if source(global) == Source::Machine && operands.entered_mounts().is_empty() {
+            check_search(global, &connection.global, operands)?;
+        }
+        if let Some(mount) = mount_for_reader(&connection.global, &connection.store, operands) {
+            return Ok(Route::Mount(Some(mount)));
+        }
     }
     Ok(route)
+}
+
+/// Keeps an outage from deciding which of this machine's clusters a command changes.
+fn check_search(global: &Global, found: &Global, operands: &Operands) -> Result<(), Failure> {
+    use ClusterCommand::{Drain, Evict, Shutdown};
+    let Some(stopped) = passed_over(&found.nodes, secret(global, None)) else { return Ok(()) };
+    let (stopped, found) = (store::list(&stopped), store::list(&found.nodes));
+
+    let changes_files = operands.list.iter().any(|it| it.role != Role::Read);
+    if changes_files || matches!(operands.command, Drain { .. } | Evict { .. } | Shutdown { .. }) {
+        return Err(Failure::new(format!(
+            "several clusters are in use on this machine, and the one at {stopped} is down; \
+             unmount it, or name the one at {found} with --nodes"
+        )));
+    }
+    note(format!("using the cluster at {found}; the mounted one at {stopped} is down"));
+    Ok(())
+}
+
+/// The mount for a change that an inherited key forbids. Such a key must not take away what the
+/// mount allows.
+pub fn mount_for_reader(global: &Global, store: &Store, operands: &Operands) -> Option<MountEntry> {
+    let is_needed = may_use_mount(global, operands.command)
+        && operands.list.iter().any(|it| it.role != Role::Read)
+        && has_reader_key(global);
+    if !is_needed {
+        return None;
+    }
+
+    let mount = operands.entered_mounts().pop().or_else(|| implied_mount(operands))?;
+    serves(store, &mount).unwrap_or(false).then_some(mount)
 }
 
 /// Whether the command's local paths go through their mount, even if there is a session.
@@ -150,15 +179,16 @@ fn for_paths_into(
 
 /// Asks a mount of the default cluster, for a user who cannot ask its nodes.
 fn default_lacks_undecided_paths(global: &Global, operands: &Operands) -> bool {
-    let named = global.named.concat();
-    let is_whole = |mount: &MountEntry| mount.root == Path::new("/");
-    let mount = if named.is_empty() {
-        working_mount().ok().flatten().filter(is_whole)
-    } else {
-        operands.mounts.iter().find(|it| is_whole(it) && overlap(&nodes_of(it), &named)).cloned()
-    };
+    let is_whole = |mount: &&MountEntry| mount.is_dfs() && mount.root == Path::new("/");
+    let mount = operands.mounts.iter().filter(is_whole).find(|it| shows_default(global, it));
     // The mount of a cluster that is down would make the command wait.
-    let is_up = |mount: &MountEntry| !probe::all_refuse(&nodes_of(mount), Duration::ZERO);
+    let is_up = |mount: &&MountEntry| {
+        let mut nodes = nodes_of(mount);
+        if nodes.is_empty() {
+            nodes = keyless::members(&mount.point);
+        }
+        !probe::all_refuse(&nodes, Duration::ZERO)
+    };
     let Some(mount) = mount.filter(is_up) else { return false };
 
     operands.list.iter().all(|operand| {

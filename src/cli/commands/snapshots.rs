@@ -29,7 +29,8 @@ const ATTEMPTS_MAX: u32 = 3;
 /// One row of the listing.
 pub struct Snapshot {
     pub path: String,
-    pub totals: Totals,
+    /// `None` if a user without a key may not read the snapshot.
+    pub totals: Option<Totals>,
     /// Bytes that are no longer in the live directory, if known. Other snapshots may share them.
     pub retained: Option<u64>,
     /// The metadata that taking the snapshot added, if known.
@@ -134,7 +135,7 @@ fn measure(
         };
         rows.push(Snapshot {
             path: format!("{}/.snap/{name}", item.path.trim_end_matches('/')),
-            totals,
+            totals: Some(totals),
             retained: Some(blocks.min(totals.blocks).saturating_mul(BLOCK_BYTES)),
             metadata: image_bytes.map(|bytes| bytes + size.root_bytes),
             age: Duration::from_secs(now.seconds.saturating_sub(root.ctime.seconds).max(0) as u64),
@@ -242,7 +243,7 @@ pub fn text(all: &[Snapshot]) -> String {
     let row = |Snapshot { path, totals, retained, metadata, age, is_partial }: &Snapshot| {
         let note = if *is_partial { "  (missing changes from an unresponsive mount)" } else { "" };
         let size = |bytes: Option<u64>| bytes.map_or("-".to_string(), format::size_text);
-        let mut cells = [Some(totals.bytes), *retained].map(size).to_vec();
+        let mut cells = [totals.map(|it| it.bytes), *retained].map(size).to_vec();
         cells.push(format::duration_text(*age));
         cells.extend(has_column.then(|| size(*metadata)));
         // Any user can name a snapshot, and must not be able to forge rows.
@@ -257,8 +258,8 @@ pub fn json(all: &[Snapshot]) -> Value {
     let item = |Snapshot { path, totals, retained, metadata, age, is_partial }: &Snapshot| {
         json!({
             "path": path,
-            "bytes": totals.bytes,
-            "files": totals.names - totals.directories,
+            "bytes": totals.map(|it| it.bytes),
+            "files": totals.map(|it| it.names - it.directories),
             "only_there": retained,
             "metadata_bytes": metadata,
             "age_seconds": age.as_secs(),

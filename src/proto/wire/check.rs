@@ -317,6 +317,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::Breakdown(_)
         | Query::ChunkExtents(_)
         | Query::OwnerAccess(_)
+        | Query::AwaitSilentWriters(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),

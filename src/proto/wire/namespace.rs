@@ -702,6 +702,10 @@ pub enum Query {
     /// Returns the summary of the modes in a subtree that `Op::Measure` has cached.
     #[doc(hidden)]
     OwnerAccess(Needs<29, InodeId>),
+    /// Waits for the silent sessions that may have buffered changes in a subtree, as its removal
+    /// would ([`QueryReply::Done`]).
+    #[doc(hidden)]
+    AwaitSilentWriters(Needs<29, InodeId>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading

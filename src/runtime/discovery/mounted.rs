@@ -3,8 +3,10 @@
 use std::ffi::{CStr, CString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io, slice, thread};
 
+use dfs_proto::internal::mount_commands;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, ClusterId};
 use nix::errno::Errno;
@@ -16,7 +18,7 @@ use super::local_node::{self, Seeds};
 use super::probe;
 use super::published::published_by;
 use crate::mountinfo::{self, MountEntry};
-use crate::options::{DEFAULT_ADDRESS, error_text};
+use crate::options::{DEFAULT_ADDRESS, error_text, parse_addresses};
 use crate::secret::SecretFile;
 use crate::timeout::Timeout;
 
@@ -37,6 +39,24 @@ pub fn choose_from_here(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<
         }
         None => local_node::choose(nodes, secret),
     }
+}
+
+/// The nodes of a mounted cluster that the search has passed over for `chosen` only because they
+/// are down.
+pub fn passed_over(chosen: &[Address], secret: Option<PathBuf>) -> Option<Vec<Address>> {
+    let has_secret = secret.is_some();
+    if local_node::find(Vec::new(), secret).0 == chosen {
+        return None;
+    }
+
+    let mut clusters = LocalClusters::find().clusters.into_iter();
+    let (_, stopped) = clusters.find(|(id, local)| {
+        let is_candidate = !has_secret || !local.secrets.is_empty();
+        let is_other = *id != ClusterId(0) && !local.nodes.iter().any(|it| chosen.contains(it));
+        let is_down = || !local.nodes.is_empty() && probe::all_refuse(&local.nodes, Duration::ZERO);
+        is_candidate && is_other && is_down()
+    })?;
+    Some(stopped.nodes)
 }
 
 /// Finds the cluster of `mount`. The error continues a sentence about a path in that mount.
@@ -60,7 +80,7 @@ fn why_unusable(mount: &MountEntry, secret: Option<&Path>) -> String {
         Err(error) => return format!("but the key is unusable ({error}); {ADVICE}"),
     };
 
-    let answers = probe::greet(&listed_nodes(mount), key);
+    let answers = probe::greet(&known_nodes(mount), key);
     let is_rejected = answers.values().any(|answer| *answer == Some(ClusterId(0)));
     match (is_rejected, secret) {
         (true, None) => "but this needs a key; pass one with --secret-file".into(),
@@ -114,6 +134,17 @@ pub fn listed_nodes(mount: &MountEntry) -> Vec<Address> {
     local_node::mounted_by_root(slice::from_ref(mount)).pop().unwrap_or_default().nodes
 }
 
+/// Like [`listed_nodes`], but asks the mount if its source is only a name.
+fn known_nodes(mount: &MountEntry) -> Vec<Address> {
+    let listed = listed_nodes(mount);
+    if !listed.is_empty() || mount.user() != Some(0) {
+        return listed;
+    }
+
+    let name = CString::new(mount_commands::NODES).expect("the name has no NUL");
+    ask(mount, name).ok().and_then(|list| parse_addresses(&list).ok()).unwrap_or_default()
+}
+
 /// The dfs mount that holds the working directory. Fails if that mount has ended.
 pub fn working_mount() -> Result<Option<MountEntry>, String> {
     if is_in_detached_mount() {
@@ -165,11 +196,7 @@ pub fn cluster_of(mount: &MountEntry) -> io::Result<Option<ClusterId>> {
     if let Some((_, cluster)) = own_process_of(mount) {
         return Ok(Some(cluster));
     }
-    // A call to a stopped mount has no timeout.
-    let (sender, answer) = crossbeam_channel::bounded(1);
-    let point = mount.point.clone();
-    thread::Builder::new().spawn(move || sender.send(read_attribute(&point)))?;
-    match Timeout::new(limits::OP_TIMEOUT).receive(&answer).ok_or(io::ErrorKind::TimedOut)? {
+    match ask(mount, CLUSTER_ATTRIBUTE.into()) {
         Ok(text) => Ok(u128::from_str_radix(&text, 16).ok().map(ClusterId)),
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENODATA | libc::ENOTSUP)) => {
             Ok(None)
@@ -178,11 +205,19 @@ pub fn cluster_of(mount: &MountEntry) -> io::Result<Option<ClusterId>> {
     }
 }
 
+/// Reads a virtual attribute on another thread, because a call to a stopped mount has no timeout.
+fn ask(mount: &MountEntry, name: CString) -> io::Result<String> {
+    let (sender, answer) = crossbeam_channel::bounded(1);
+    let point = mount.point.clone();
+    thread::Builder::new().spawn(move || sender.send(read_attribute(&point, &name)))?;
+    Timeout::new(limits::OP_TIMEOUT).receive(&answer).ok_or(io::ErrorKind::TimedOut)?
+}
+
 #[expect(unsafe_code, reason = "a system call")]
-fn read_attribute(point: &Path) -> io::Result<String> {
+fn read_attribute(point: &Path, name: &CStr) -> io::Result<String> {
     let path = CString::new(point.as_os_str().as_bytes())?;
-    let mut value = [0u8; 32];
-    let name = CLUSTER_ATTRIBUTE.as_ptr();
+    let mut value = vec![0u8; 64 << 10]; // Linux allows no longer value.
+    let name = name.as_ptr();
     // SAFETY: both strings end with NUL, and the length is that of the buffer.
     let length =
         unsafe { libc::getxattr(path.as_ptr(), name, value.as_mut_ptr().cast(), value.len()) };
@@ -209,6 +244,8 @@ fn seeds_of(cluster: ClusterId, mount: &MountEntry, secret: Option<PathBuf>) -> 
         let secret = secret.clone().or_else(|| local.secret().cloned());
         Some((local.nodes, secret))
     };
-    let in_mount_table = || confirm((listed_nodes(mount), secret.clone()));
+    // Without a key, the mount itself is the better way into a cluster that it does not list.
+    let nodes = if secret.is_some() { known_nodes } else { listed_nodes };
+    let in_mount_table = || confirm((nodes(mount), secret.clone()));
     (0..PROBE_ROUNDS).find_map(|_| installed().or_else(recorded).or_else(in_mount_table))
 }

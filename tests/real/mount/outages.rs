@@ -6,7 +6,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use dfs_test_support::{Cluster, Mount, require, send_signal, two_mounts, wait_child, wait_until};
+use dfs_test_support::{
+    Cluster, Mount, program, require, send_signal, two_mounts, wait_child, wait_until,
+};
 
 /// Far below the time for which a mount waits.
 const TIMEOUT: Duration = Duration::from_secs(25);
@@ -83,4 +85,26 @@ fn eviction_ends_the_wait_for_a_silent_mount() {
     assert!(cluster.dfs(&["evict", &client]).text().contains(&client));
     assert!(wait_child(&mut reader, TIMEOUT, "the reader").success());
     silent.signal(libc::SIGCONT);
+}
+
+#[test]
+fn a_removal_that_waits_leaves_the_parent_unlocked() {
+    require!(Fuse);
+    let (cluster, silent, other) = two_mounts();
+    cluster.dfs(&["mkdir", "-p", "/boxes/tree/sub"]).ok();
+    let removal = format!("exec {} rm -r ./tree", program("dfs").display());
+    let mut remover = prepare(&other, "cd boxes", &removal);
+    let mut bystander = prepare(&other, "cd boxes", "touch new; ls >/dev/null");
+    let mut file = fs::File::create(silent.path().join("boxes/tree/sub/file")).unwrap();
+    file.write_all(b"buffered").unwrap();
+
+    silent.signal(libc::SIGSTOP);
+    proceed(&mut remover);
+    wait_until(TIMEOUT, "the removal waits", || other.log_text().contains("not responding"));
+    proceed(&mut bystander);
+    let status = wait_child(&mut bystander, TIMEOUT, "the bystander");
+
+    silent.signal(libc::SIGCONT);
+    assert!(status.success() && wait_child(&mut remover, TIMEOUT, "the removal").success());
+    assert_eq!(cluster.dfs(&["ls", "/boxes"]).text(), "new\n");
 }

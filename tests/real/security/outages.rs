@@ -1,6 +1,6 @@
 //! An outage or a wrong key may make a command fail, but never makes it use another cluster.
 
-use dfs_test_support::{Mount, require};
+use dfs_test_support::{Cluster, Mount, program, require};
 
 use super::site::Site;
 
@@ -56,5 +56,39 @@ fn the_variable_may_name_any_node_of_the_mounted_cluster() {
     site.run_isolated(&format!(
         "export DFS_NODES={unlisted}; ann mkdir team/a; cd /
         silent ann dfs fork $M/team/a $M/team/b; silent ann dfs rm -r $M/team/a; ann dfs status"
+    ));
+}
+
+#[test]
+fn a_mount_need_not_list_its_nodes() {
+    require!(Fuse, UtilLinux);
+    let [here, there] = [(); 2].map(|()| Site::start(Mount::with, "allow_other,fsname=shared"));
+
+    here.run(&format!(
+        "O={}/team; ann mkdir $O/a; silent ann dfs fork $O/a $O/b; ann dfs rm -r $O/a; test -d $O/b
+        install -o 1001 -m 600 $T/key $T/own; says team ann dfs --secret-file $T/own ls .
+        cd $O; refuses 'rejects the key' ann dfs --secret-file $T/own ls .
+        refuses 'needs a key; pass one' ann dfs ls .",
+        there.mount.path().display()
+    ))
+    .ok();
+}
+
+#[test]
+fn the_search_for_a_cluster_changes_nothing_while_another_is_down() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    let clusters = [(); 2].map(|()| Cluster::start(1));
+    let ([up, down], pid) =
+        (clusters.each_ref().map(Cluster::addresses), clusters[1].nodes[0].pid());
+
+    site.run_isolated(&format!(
+        "cd $T; mkdir up down; trap 'umount -l up down' EXIT
+        {0} {up} up; {0} {down} down; mkdir up/out; sync up
+        refuses 'clusters are in use' dfs rm -r /out
+
+        kill -9 {pid}; until dfs ls /; do ((SECONDS < 60)); done
+        refuses 'is down' dfs rm -r /out; says 'is down' dfs stat /out",
+        program("dfs-mount").display()
     ));
 }

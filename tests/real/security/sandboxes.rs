@@ -65,6 +65,7 @@ fn an_inherited_key_changes_nothing_for_local_paths() {
             export DFS_SECRET_FILE=$T/$role DFS_NODES=$(findmnt -no SOURCE $M)
             says 'other users' ann dfs fork ./shared ./box-2
             silent ann dfs snapshot ./box-2 v1; silent ann dfs fork $PWD/box-2 /run/box-3
+            [[ $role == monitor ]] || ann dfs shell <<<'fork ./box-2 ./box-4'
             refuses denied ann dfs rm -r ./box-*; [[ $(echo box-*) == box-1 ]]
             refuses denied ann dfs rm -rf /missing $PWD/box-1
         done
@@ -155,9 +156,35 @@ fn reports_agree_with_those_for_a_key() {
 
         known() { "$@" --json snapshot ./p | grep -oE '"(path|bytes|files|complete)":[^,}]*'; }
         says /team/p/.snap/v1 ann dfs snapshot ./p; [[ $(known ann dfs) == "$(known $ADMIN)" ]]
+        ann mkdir -m 700 q; ann dfs snapshot ./q private; chmod 755 q
+        says /q/.snap/private bob dfs snapshot ./q; refuses 'must own' bob dfs snapshot ./q mine
         refuses 'not empty' ann dfs rm ./p/.snap/v1
         for line in 'mkdir ./new' 'quota ./p 1GiB' 'ls /'; do
             refuses 'needs a key' ann dfs $line
         done"#,
     );
+}
+
+#[test]
+fn shared_data_and_holes_are_not_read() {
+    require!(Fuse, UtilLinux);
+    let site = Site::start(Mount::with, "allow_other");
+    let nodes = site.cluster.addresses();
+    let other = Mount::with(&["--secret-file", site.key, "-o", "allow_other", &nodes]);
+
+    site.run(&format!(
+        r#"cd team; mkdir -p p/sub; echo a >p/notes; truncate -s 1G p/large; echo 1 >>p/large
+        truncate -s 2G p/large; chown -R 1001:2001 p; ann dfs snapshot ./p v1
+        ann dfs fork ./p/.snap/v1 ./f; echo b >f/notes
+        refuses notes ann dfs diff ./p/.snap/v1 ./f; [[ $said == 'M notes' ]]
+        printf x 1<>f/large; refuses 'M large' ann dfs diff ./p/.snap/v1 ./f
+
+        umask 277; says 'different mounts' ann dfs fork ./p {}/team/copy
+        [[ $(stat -c %s copy/large) == $((2 << 30)) ]]; cmp -i 1G -n 9 p/large copy/large"#,
+        other.path().display()
+    ))
+    .ok();
+
+    let reads = site.mount.report()["read"];
+    assert!(reads < 100, "{reads} reads");
 }

@@ -409,3 +409,22 @@ fn workloads_stay_consistent_when_programs_are_killed() {
         assert!(run.run_all_phases().stats.unknown > 0, "no request was abandoned");
     });
 }
+
+#[test]
+fn a_removal_can_wait_in_advance_for_only_its_own_subtree() {
+    with_seeds(3, |seed| {
+        let mut scene = Scene::new(seed);
+        let other = create_delegated(&mut scene.run, scene.holder, ROOT, "b", NewKind::Directory);
+        scene.run.call_ok(scene.holder, Call::Flush);
+        scene.run.call_ok(scene.command, stat(other));
+        scene.pause_holder();
+        scene.run.run_for(5 * SECOND);
+
+        for (directory, seconds) in [(other, AFTER_LEASE), (scene.directory, AFTER_GRACE)] {
+            let query = Query::AwaitSilentWriters(Needs(directory));
+            scene.run.call_ok(scene.command, Call::Query(query));
+            scene.assert_elapsed(seconds);
+            assert_eq!(scene.run.namespace().writer(directory), None);
+        }
+    });
+}

@@ -672,6 +672,14 @@ impl Translator {
             Request::Xattr { ino, name } if name == mount_commands::INODE.as_bytes() => {
                 self.calls.query(token, ReplyKind::Inode, Query::Attributes { ino })
             }
+            Request::Xattr { ino, name } if name == mount_commands::SETTLED.as_bytes() => {
+                self.calls.query(token, ReplyKind::Settled, Query::AwaitSilentWriters(Needs(ino)))
+            }
+            Request::Xattr { ino, name } if name.starts_with(mount_commands::LAYOUT.as_bytes()) => {
+                let range = replies::layout_range(&name).ok_or(Status::NoData)?;
+                let query = Query::Extents { ino, range, known_version: None };
+                self.calls.query(token, ReplyKind::Layout, query)
+            }
             Request::Xattr { ino, name } if name == mount_commands::QUOTA.as_bytes() => {
                 self.calls.query(token, ReplyKind::QuotaUsage, Query::Quota(Needs(ino)))
             }

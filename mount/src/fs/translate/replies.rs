@@ -1,10 +1,13 @@
 //! Converts the results of client calls into kernel replies.
 
 use dfs_proto::health::{self, Code, Severity};
+use dfs_proto::internal::mount_commands;
 use dfs_proto::level::Needs;
+use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
-use dfs_proto::types::Attributes;
+use dfs_proto::types::{Attributes, ByteRange, ChunkHash, Lane};
+use dfs_proto::wire::codec;
 use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{OpReply, QueryReply, Totals};
 use dfs_proto::wire::quota::{Quota, QuotaLimits};
@@ -13,6 +16,12 @@ use crate::fs::requests::Reply;
 
 /// The virtual xattr that reports a directory's recursive usage.
 pub(super) const USAGE_XATTR: &[u8] = b"user.dfs.usage";
+
+/// The bytes that an attribute with the prefix `mount_commands::LAYOUT` asks about.
+pub(super) fn layout_range(name: &[u8]) -> Option<ByteRange> {
+    let offset = str::from_utf8(name).ok()?.strip_prefix(mount_commands::LAYOUT)?.parse().ok()?;
+    Some(ByteRange { offset, length: limits::FILE_BYTES_MAX.checked_sub(offset)? })
+}
 
 /// The kind of reply that a request expects.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +53,10 @@ pub(super) enum ReplyKind {
     Nodes,
     /// `mount_commands::ORIGIN`.
     Origin,
+    /// `mount_commands::SETTLED`.
+    Settled,
+    /// `mount_commands::LAYOUT`.
+    Layout,
     /// `mount_commands::INODE`.
     Inode,
     Done,
@@ -103,6 +116,12 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
         }
         (ReplyKind::Origin, dfs_client::Reply::Query(QueryReply::Origins(Needs(origins)))) => {
             Reply::Xattr(origins.first().ok_or(Status::Malformed)?.number.to_string().into())
+        }
+        (ReplyKind::Settled, _) => Reply::Xattr("".into()),
+        (ReplyKind::Layout, dfs_client::Reply::Query(QueryReply::Extents { extents, .. })) => {
+            let end = extents.last().map(|it| it.offset + it.length).ok_or(Status::NoData)?;
+            let encoded = codec::encode(&extents, codec::body_bytes_max(Lane::Control))?;
+            Reply::Xattr(format!("{end} {}", ChunkHash::of(&encoded)).into())
         }
         (ReplyKind::Inode, reply) => {
             let Attributes { version, xattrs, .. } = attributes_of(reply)?;

@@ -34,7 +34,7 @@ use super::coherence::admission_queue::{BlockedRead, PendingOp};
 use super::coherence::caching::{Caching, table_max};
 use super::coherence::lock_set;
 use super::coherence::recalls::{OpId, Waiter, claim_recall};
-use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp};
+use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp, recalls_from};
 use super::gc::orphans::is_any_open;
 use super::space_holders::SpaceHolders;
 use super::uncounted::UncountedSpace;
@@ -582,24 +582,10 @@ impl Admission {
         {
             self.caching.releases.on_committed(ino);
         }
-        let Caching { leases, releases, .. } = &self.caching;
-        let is_spared = |writer| match (if_delegated, &query) {
-            (IfDelegated::Revoke, _) => false,
-            _ if leases.is_expired(io.now, writer) => true,
-            (IfDelegated::Recall(Freshness::Released), &Query::Attributes { ino }) => {
-                !releases.may_cover_writes(writer, ino)
-            }
-            (IfDelegated::Recall(_), _) => false,
-        };
-        let recall = lock_set::recall_for_query(&metadata.namespace, session, &query, is_spared);
-        let recall = recall.or_else(|| {
-            metadata.namespace.store_claims().next()?;
-            lock_set::first_recall(&metadata.namespace, &query, |ino| {
-                let mut claims = self.caching.claims_in_the_way(&metadata.namespace, session, ino);
-                claims.find(|(claimant, _)| !is_spared(*claimant))
-            })
-        });
-        let may_wait = recall.is_some() || matches!(query, Query::Sync(_));
+
+        let recalls =
+            self.recalls_for_query(io, &metadata.namespace, session, &query, if_delegated);
+        let may_wait = !recalls.is_empty() || matches!(query, Query::Sync(_));
         if may_wait && !self.caching.queue.admits_read(session, &query) {
             return metadata.fail(io, reply_to, Status::Busy);
         }
@@ -608,12 +594,13 @@ impl Admission {
         {
             return;
         }
-        if let Some(recall) = recall.filter(|_| !io.has_injected_bug(InjectedBug::RecallIgnored)) {
+        if !recalls.is_empty() && !io.has_injected_bug(InjectedBug::RecallIgnored) {
             let read = BlockedRead { reply_to, session, query, if_delegated, since: io.now };
             let waiter = self.caching.queue.add_blocked_read(read);
-            self.caching.request_recalls(io, metadata, waiter, vec![recall]);
+            self.caching.request_recalls(io, metadata, waiter, recalls);
             return;
         }
+
         let link = reply_to.link;
         let result = if let Query::Files(Needs(page)) = query {
             let covered = self.caching.cover_files(io, &metadata.namespace, link, session, page);
@@ -649,6 +636,40 @@ impl Admission {
             }
             Err(status) => metadata.fail(io, reply_to, status),
         }
+    }
+
+    /// The write delegations and store claims that the query waits for next.
+    fn recalls_for_query(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        session: SessionId,
+        query: &Query,
+        if_delegated: IfDelegated,
+    ) -> Vec<(SessionId, Recall)> {
+        let Caching { leases, releases, .. } = &self.caching;
+        if let Query::AwaitSilentWriters(Needs(directory)) = *query {
+            let is_silent = |other| other != session && leases.is_expired(io.now, other);
+            return recalls_from(namespace, directory, is_silent);
+        }
+
+        let is_spared = |writer| match (if_delegated, query) {
+            (IfDelegated::Revoke, _) => false,
+            _ if leases.is_expired(io.now, writer) => true,
+            (IfDelegated::Recall(Freshness::Released), &Query::Attributes { ino }) => {
+                !releases.may_cover_writes(writer, ino)
+            }
+            (IfDelegated::Recall(_), _) => false,
+        };
+        let first_claim = || {
+            namespace.store_claims().next()?;
+            lock_set::first_recall(namespace, query, |ino| {
+                let mut claims = self.caching.claims_in_the_way(namespace, session, ino);
+                claims.find(|(claimant, _)| !is_spared(*claimant))
+            })
+        };
+        let delegation = lock_set::recall_for_query(namespace, session, query, is_spared);
+        Vec::from_iter(delegation.or_else(first_claim))
     }
 
     /// Makes a `Sync` query wait until all other sessions have committed their writes. Recalls
@@ -753,7 +774,7 @@ impl Admission {
                 let known = self.space_holders.request(io.now, namespace, *index);
                 Ok(known.map(Needs).map_or(QueryReply::Done, QueryReply::Breakdown))
             }
-            Query::Sync(_) => Ok(QueryReply::Done),
+            Query::Sync(_) | Query::AwaitSilentWriters(_) => Ok(QueryReply::Done),
             Query::TestLock { ino, kind, key, range, mode } => {
                 let owner = LockOwner { kind: *kind, session, key: *key };
                 namespace.test_lock(*ino, owner, *range, *mode)

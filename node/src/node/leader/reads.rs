@@ -100,7 +100,11 @@ impl Read {
                     | Query::SnapshotSizes(Needs(inos)),
                 ..
             } => 5 + inos.len() as u32 / 2,
-            Read::Query { query: Query::Sync(_) | Query::Snapshots(_), .. } | Read::Fsck(_) => 500,
+            Read::Query {
+                query: Query::Sync(_) | Query::Snapshots(_) | Query::AwaitSilentWriters(_),
+                ..
+            }
+            | Read::Fsck(_) => 500,
             Read::Query { query: Query::Compare(_) | Query::Files(_), .. } => 1000,
             Read::Sessions { ino: Some(_), .. } => 500,
             Read::Sessions { ino: None, .. } => ITERATION_COST_MAX,

@@ -61,6 +61,11 @@ pub fn snapshot(directory: &Path, name: &OsStr) -> Result<(), Failure> {
             "{}: exists but is not a snapshot directory; rename it first",
             snapdir.display()
         )),
+        _ if error.raw_os_error() == Some(libc::EACCES) => Failure::new(format!(
+            "cannot create {}: permission denied; you must own the directory, and be able to write \
+             to it",
+            target.display()
+        )),
         _ => explain(format!("cannot create {}", target.display()), &error),
     })
 }

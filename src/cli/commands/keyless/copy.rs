@@ -6,7 +6,8 @@
 
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File, FileTimes, Metadata, Permissions};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
@@ -19,10 +20,10 @@ use nix::dir::{Dir, Type};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, RenameFlags, openat, readlinkat, renameat2};
 use nix::sys::stat::{
-    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, mkdirat, mknodat, utimensat,
+    FchmodatFlags, Mode, SFlag, UtimensatFlags, fchmodat, mkdirat, mknodat, umask, utimensat,
 };
 use nix::sys::time::TimeSpec;
-use nix::unistd::{close, fchownat, geteuid, symlinkat};
+use nix::unistd::{Whence, close, fchownat, geteuid, lseek, symlinkat};
 use xattr::FileExt;
 
 use super::attributes::is_snapdir;
@@ -40,6 +41,14 @@ const PIECE_BYTES: u64 = 256 << 20;
 
 /// Copies the directory `source`. `reason` says why it cannot be forked at once.
 pub fn run(source: &Path, target: &Path, reason: &str) -> Result<(), Failure> {
+    // Each entry gets its final mode last, and must be writable until then.
+    let users_mask = umask(Mode::S_IRWXG | Mode::S_IRWXO);
+    let result = stage_and_rename(source, target, reason);
+    umask(users_mask);
+    result
+}
+
+fn stage_and_rename(source: &Path, target: &Path, reason: &str) -> Result<(), Failure> {
     let what = format!("cannot fork {} to {}", source.display(), target.display());
     let failed = |error: io::Error| Failure::local(&what, &error);
     let from = File::open(source.join(".")).map_err(failed)?;
@@ -167,14 +176,38 @@ impl Copier {
             return copy_special(from, &stat, parent, name);
         }
         let to = open(parent, name, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?;
-        for offset in (0..stat.len()).step_by(PIECE_BYTES as usize) {
-            interrupt::check_io()?;
-            let mut piece = from.take(PIECE_BYTES.min(stat.len() - offset));
-            // Between files, this uses copy_file_range(2) wherever Linux allows it.
-            self.progress.add(0, io::copy(&mut piece, &mut &to)?);
-        }
+        self.copy_data(from, &stat, &to)?;
         copy_metadata(from, &stat, &to)?;
         Ok(close(to)?)
+    }
+
+    fn copy_data(&mut self, mut from: &File, stat: &Metadata, mut to: &File) -> io::Result<()> {
+        let is_sparse = stat.blocks() * 512 < stat.len();
+        let mut offset = 0;
+        while offset < stat.len() {
+            interrupt::check_io()?;
+            let found = if is_sparse { next_data(from, offset)? } else { Some(offset..stat.len()) };
+            let Some(data) = found.filter(|data| data.start < stat.len()) else {
+                return to.set_len(stat.len());
+            };
+
+            offset = data.end.min(data.start + PIECE_BYTES).min(stat.len());
+            from.seek(SeekFrom::Start(data.start))?;
+            to.seek(SeekFrom::Start(data.start))?;
+            // Between files, this uses copy_file_range(2) wherever Linux allows it.
+            self.progress.add(0, io::copy(&mut from.take(offset - data.start), &mut to)?);
+        }
+        Ok(())
+    }
+}
+
+/// The first range from `offset` on that is not a hole.
+fn next_data(file: &File, offset: u64) -> io::Result<Option<Range<u64>>> {
+    let found = lseek(file, offset as i64, Whence::SeekData)
+        .and_then(|start| Ok(start as u64..lseek(file, start, Whence::SeekHole)? as u64));
+    match found {
+        Err(Errno::ENXIO) => Ok(None),
+        found => Ok(Some(found?)),
     }
 }
 

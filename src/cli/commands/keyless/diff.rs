@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use dfs_proto::internal::mount_commands::{INODE, ORIGIN};
+use dfs_proto::internal::mount_commands::{INODE, LAYOUT, ORIGIN};
 use dfs_proto::types::FileKind;
 
-use super::attributes::{USAGE, read, read_numbers};
+use super::attributes::{USAGE, numbers, read, read_numbers};
 use crate::commands::diff::Change;
 use crate::failure::Failure;
 
@@ -26,7 +27,7 @@ struct Side {
 
 struct Comparison<'a> {
     roots: [&'a Path; 2],
-    /// Origins reflect only what the mounts have flushed.
+    /// Origins and layouts reflect only what the mounts have flushed.
     is_flushed: bool,
     /// Relative paths, the next one last.
     unvisited: Vec<PathBuf>,
@@ -38,7 +39,7 @@ pub fn run(old: &Path, new: &Path) -> Result<Vec<Change>, Failure> {
         root.metadata().map_err(|error| Failure::local(root.display(), &error))?;
     }
 
-    let is_flushed = roots.into_iter().all(flush);
+    let is_flushed = roots.into_iter().all(|root| read_virtual(root, USAGE).is_some());
     let mut comparison = Comparison { roots, is_flushed, unvisited: vec![PathBuf::new()] };
     let mut changes = Vec::new();
     while let Some(path) = comparison.unvisited.pop() {
@@ -54,10 +55,12 @@ pub fn run(old: &Path, new: &Path) -> Result<Vec<Change>, Failure> {
     Ok(changes)
 }
 
-fn flush(root: &Path) -> bool {
-    // A stored attribute of the same name would be returned without measuring anything.
-    let is_virtual = xattr::list_deref(root).is_ok_and(|mut names| names.all(|it| it != USAGE));
-    is_virtual && matches!(read(root, USAGE), Ok(Some(_)))
+/// Reads an attribute that the mount computes, unless a stored one may be hiding it.
+fn read_virtual(path: &Path, attribute: &str) -> Option<String> {
+    if xattr::list_deref(path).ok()?.any(|name| name == attribute) {
+        return None;
+    }
+    read(path, attribute).ok()?
 }
 
 impl Comparison<'_> {
@@ -76,7 +79,7 @@ impl Comparison<'_> {
                     let names: BTreeSet<OsString> = names.collect::<io::Result<_>>()?;
                     self.unvisited.extend(names.iter().rev().map(|name| path.join(name)));
                 }
-                let properties = differences(&old, &new)?;
+                let properties = differences(&old, &new, self.is_flushed)?;
                 if properties.is_empty() {
                     return Ok(None);
                 }
@@ -114,6 +117,13 @@ impl Side {
         xattr::list(&self.path)?.map(with_value).collect()
     }
 
+    /// The digest of the extents from `offset` on, and where they end.
+    fn layout(&self, offset: u64) -> Option<(String, u64)> {
+        let value = read_virtual(&self.path, &format!("{LAYOUT}{offset}"))?;
+        let [end] = numbers(&value);
+        Some((value, end.filter(|end| *end > offset)?))
+    }
+
     fn open(&self) -> io::Result<File> {
         // The file may just have been replaced with a FIFO.
         File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&self.path)
@@ -135,10 +145,10 @@ fn are_shared(old: &Side, new: &Side) -> bool {
     }
 }
 
-fn differences(old: &Side, new: &Side) -> io::Result<Vec<&'static str>> {
+fn differences(old: &Side, new: &Side, is_flushed: bool) -> io::Result<Vec<&'static str>> {
     let (before, after) = (&old.stat, &new.stat);
     let all = [
-        ("content", after.is_file() && !have_same_data(old, new)?),
+        ("content", after.is_file() && !have_same_data(old, new, is_flushed)?),
         ("target", after.is_symlink() && old.path.read_link()? != new.path.read_link()?),
         ("device", before.rdev() != after.rdev()),
         ("mode", before.mode() != after.mode()),
@@ -149,19 +159,40 @@ fn differences(old: &Side, new: &Side) -> io::Result<Vec<&'static str>> {
     Ok(all.into_iter().filter(|(_, differs)| *differs).map(|(part, _)| part).collect())
 }
 
-fn have_same_data(old: &Side, new: &Side) -> io::Result<bool> {
+fn have_same_data(old: &Side, new: &Side, is_flushed: bool) -> io::Result<bool> {
     let size = new.stat.len();
     if old.stat.len() != size {
         return Ok(false);
     }
 
-    let next_piece = |file: &File| {
-        let mut piece = Vec::with_capacity(size.min(READ_BYTES) as usize);
-        file.take(READ_BYTES).read_to_end(&mut piece).map(|_| piece)
+    // A file loses its origin when its directory is unshared, but keeps its extents.
+    let has_layouts = is_flushed && old.stat.dev() == new.stat.dev();
+    let mut offset = 0;
+    while offset < size {
+        let layouts = if has_layouts { old.layout(offset).zip(new.layout(offset)) } else { None };
+        let (is_shared, end) = match layouts {
+            Some(((old, old_end), (new, new_end))) => (old == new, old_end.min(new_end)),
+            None => (false, size),
+        };
+        if !is_shared && !have_same_bytes(old, new, offset..end)? {
+            return Ok(false);
+        }
+        offset = end;
+    }
+    Ok(true)
+}
+
+fn have_same_bytes(old: &Side, new: &Side, range: Range<u64>) -> io::Result<bool> {
+    let piece_at = |mut file: &File, offset: u64| {
+        let length = READ_BYTES.min(range.end - offset);
+        let mut piece = Vec::with_capacity(length as usize);
+        file.seek(SeekFrom::Start(offset))?;
+        file.take(length).read_to_end(&mut piece).map(|_| piece)
     };
+
     let (old, new) = (old.open()?, new.open()?);
-    for _ in 0..size.div_ceil(READ_BYTES) {
-        if next_piece(&old)? != next_piece(&new)? {
+    for offset in range.clone().step_by(READ_BYTES as usize) {
+        if piece_at(&old, offset)? != piece_at(&new, offset)? {
             return Ok(false);
         }
     }

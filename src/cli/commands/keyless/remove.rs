@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
-use dfs_proto::internal::mount_commands::{REMOVE, TOTALS};
+use dfs_proto::internal::mount_commands::{REMOVE, SETTLED, TOTALS};
 use nix::dir::{Dir, Type};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag};
@@ -46,9 +46,14 @@ pub fn run(written: &Path, recursive: bool, force: bool) -> Result<(), Failure> 
         return fs::remove_dir(path).map_err(failed);
     }
 
-    if !is_snapshot && may_remove_at_once(path) && remove_at_once(path).is_ok() {
+    let is_instant = !is_snapshot && may_remove_at_once(path);
+    // Linux locks the parent during an `rmdir`, so wait for silent clients first. An older cluster
+    // refuses this, but has no grace period by default.
+    let _ = read(path, SETTLED);
+    if is_instant && remove_at_once(path).is_ok() {
         return Ok(());
     }
+
     let device = directory_of(path).metadata().map_err(failed)?.dev();
     allow_deep_trees();
     remove_directory(AT_FDCWD, path.as_os_str(), path, device)

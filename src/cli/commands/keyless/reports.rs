@@ -77,21 +77,28 @@ pub fn snapshots(directory: &Path, json: bool) -> Result<(), Failure> {
 
 fn describe_snapshot(path: &Path) -> io::Result<Snapshot> {
     let age = clock::wall().seconds.saturating_sub(path.metadata()?.ctime());
-    let usage = read(path, USAGE)?.unwrap_or_default();
-    let count = |key: &str| {
-        usage.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok()).unwrap_or(0)
+    let usage = match read(path, USAGE) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => None,
+        usage => usage?,
     };
     let [_, _, is_partial] = read_numbers(path, INODE);
 
     let local = path.to_string_lossy();
     Ok(Snapshot {
         path: path_in_cluster(&local).map_or(local.into(), |(_, path)| path),
-        totals: Totals { bytes: count("bytes="), names: count("files="), ..Totals::default() },
+        totals: usage.as_deref().map(parse_usage),
         retained: None,
         metadata: None,
         age: Duration::from_secs(age.max(0) as u64),
         is_partial: is_partial == Some(1),
     })
+}
+
+fn parse_usage(usage: &str) -> Totals {
+    let count = |key: &str| {
+        usage.split(' ').find_map(|field| field.strip_prefix(key)?.parse().ok()).unwrap_or(0)
+    };
+    Totals { bytes: count("bytes="), names: count("files="), ..Totals::default() }
 }
 
 /// Shows what df(1) does: for a volume, its quota.

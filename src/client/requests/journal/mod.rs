@@ -608,6 +608,7 @@ impl Journal {
                 | Query::Find(_)
                 | Query::Origins(_)
                 | Query::OwnerAccess(_)
+                | Query::AwaitSilentWriters(_)
                 | Query::QuotaPolicies(_)
                 | Query::SnapshotSizes(_)
                 | Query::Compare(_)

@@ -26,9 +26,8 @@
 //! the fork proceeds without that session's unflushed changes and is marked partial. If the session
 //! reconnects before the fork is applied, the session must return its delegations first. Resolving
 //! a command's path (`Query::Find`) does not evict either. Ordinary lookups and creates do evict an
-//! unresponsive session that holds the directory's delegation. Examples are `ls`, access through
-//! `.snap`, and a directory's first snapshot. A recursive removal evicts like the removal of a
-//! single file.
+//! unresponsive session that holds the directory's delegation, after its grace period. Examples are
+//! `ls` and access through `.snap`. A recursive removal evicts like the removal of a single file.
 //!
 //! Usage sums need not be atomic, so they wait for only one round of recalls.
 //!
@@ -469,4 +468,23 @@ fn recalls_in(
         }
     }
     (visits, if directories.is_empty() { others } else { directories })
+}
+
+/// The next recalls of what the matching sessions may have buffered in a subtree.
+pub fn recalls_from(
+    namespace: &Namespace,
+    directory: InodeId,
+    matches: impl Fn(SessionId) -> bool,
+) -> Vec<(SessionId, Recall)> {
+    let mut recalls = Vec::new();
+    for session in namespace.writing_sessions().into_iter().filter(|it| matches(*it)) {
+        recalls.extend(recalls_in(namespace, session, directory).1);
+    }
+
+    for (ino, session) in namespace.store_claims() {
+        if matches(session) && namespace.is_in(ino, |ancestor| ancestor == directory) {
+            recalls.push((session, claim_recall(ino)));
+        }
+    }
+    recalls
 }
