@@ -811,3 +811,28 @@ fn truncated_or_padded_message_is_malformed() {
     }
     assert_eq!(codec::encode(&vec![0u64; 100], 807), Err(Status::TooLong));
 }
+
+/// The node would otherwise conclude that the client's process has exited.
+#[test]
+fn a_client_closes_a_late_connection_only_once_the_next_one_works() {
+    let send = |net: &mut Net, link, body| {
+        net.act(LinkAction::Send { link, frame: Frame { request: 1, body, payload: Bytes::new() } })
+    };
+    let (mut pair, [old, new]) = (Pair::new(&tcp()), [1, 2].map(LinkId::outgoing));
+    let abandoned = pair.link(old, client_hello(Lane::Control));
+    send(&mut pair.client, old, Body::Request(Request::Status));
+
+    // A response is late after a second in which the process was running.
+    for _ in 0..1200 {
+        pair.poll_once();
+    }
+    pair.client.act(LinkAction::Close { link: old });
+    pair.connect(new, client_hello(Lane::Control));
+    pair.until("the handshake", |pair| !ups(&pair.at_client).is_empty());
+    send(&mut pair.client, new, Body::Request(Request::Status));
+    pair.until("the second request", |pair| frames(&pair.at_server).len() == 2);
+    assert_eq!(downs(&pair.at_server), []);
+
+    send(&mut pair.server, ups(&pair.at_server)[0].0, Body::Response(Ok(Response::Done)));
+    pair.until("the close", |pair| downs(&pair.at_server).iter().any(|it| it.0 == abandoned));
+}

@@ -1,7 +1,8 @@
 //! Tells clients that have exited from those that are only silent.
 //!
-//! When a process exits, its kernel closes its connections. A running client that closes one dials
-//! again at once. A paused client closes nothing, and nothing arrives from one that is cut off.
+//! When a process exits, its kernel closes its connections. A running client keeps a failing
+//! connection open until its replacement works. If something else closes it, the client dials again
+//! at once. A paused client closes nothing, and nothing arrives from one that is cut off.
 //!
 //! Every metadata node keeps this record, so that an election does not restart the wait.
 

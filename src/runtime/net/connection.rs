@@ -96,6 +96,8 @@ pub struct Connection {
     level: Level,
     /// Whether the peer identified itself as a client.
     pub is_client: bool,
+    /// Whether this is the established control connection of a client, at the client's end.
+    pub(super) carries_session: bool,
     /// Last accounted size of this client's send queue; 0 for a node.
     pub reply_bytes: usize,
     /// Last accounted size of this client's partially received frame; 0 for a node.
@@ -148,6 +150,7 @@ impl Connection {
             lane,
             level: Level::FIRST,
             is_client: false,
+            carries_session: false,
             reply_bytes: 0,
             partial_bytes: 0,
             frame_since: now,
@@ -174,6 +177,12 @@ impl Connection {
     /// Whether [`Liveness`] applies. Only the dialer can replace a connection.
     pub fn is_watched(&self) -> bool {
         self.is_up() && !self.link.is_incoming() && matches!(self.stream, Stream::Tcp(_))
+    }
+
+    /// Whether the connection must be [parked](super::parked) if this side gives up on it now.
+    pub(super) fn needs_parking(&self) -> bool {
+        let is_late = self.liveness.needs_probes();
+        self.carries_session && self.is_watched() && is_late && !self.read_closed
     }
 
     /// Whether the state machine knows about this link and must be told when it goes down.
@@ -599,6 +608,7 @@ impl Connection {
         self.lane = local.lane;
         self.level = handshake::link_level(&local, &peer);
         self.is_client = peer.kind == ProcessKind::Client;
+        self.carries_session = local.kind == ProcessKind::Client && local.lane == Lane::Control;
         self.since = context.now;
         context.events.push(LinkEvent::Up { link: self.link, peer });
     }

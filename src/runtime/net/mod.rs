@@ -24,6 +24,7 @@ pub(crate) mod fork;
 pub(crate) mod inherited;
 pub(crate) mod liveness;
 pub mod name_service;
+mod parked;
 pub mod private_socket;
 mod rate_limit;
 mod receive;
@@ -54,6 +55,7 @@ use mio::{Events, Poll, Registry, Token, Waker};
 use crate::net::connection::{Connection, Fault, Phase};
 use crate::net::counters::Counters;
 use crate::net::liveness::Verdict;
+use crate::net::parked::Parked;
 use crate::net::rate_limit::TokenBucket;
 use crate::net::refusal_log::RefusalLog;
 use crate::net::resolver::{Resolver, Resolving};
@@ -134,6 +136,7 @@ pub struct Net {
     /// the end of the backoff.
     accept_at: Time,
     connections: BTreeMap<Token, Connection>,
+    parked: Parked,
     /// Links that the state machine may use. Excludes closing links.
     links: BTreeMap<LinkId, Token>,
     /// Accepted connections that have not finished their handshake; the oldest has the lowest
@@ -197,6 +200,7 @@ impl Net {
             listener: None,
             accept_at: Time::NEVER,
             connections: BTreeMap::new(),
+            parked: Parked::default(),
             links: BTreeMap::new(),
             unauthenticated: BTreeSet::new(),
             ready: VecDeque::new(),
@@ -372,7 +376,26 @@ impl Net {
         }
         self.write_unsent();
         self.note_established();
+        self.release_parked();
         reports.append(&mut self.reports);
+    }
+
+    /// A response proves that the node has moved the session to the new connection.
+    fn release_parked(&mut self) {
+        if self.parked.is_empty() {
+            return;
+        }
+
+        for report in &self.reports {
+            if let LinkEvent::Received { link, frame } = report
+                && matches!(frame.body, Body::Response(_))
+                && let Some(connection) =
+                    self.links.get(link).and_then(|it| self.connections.get(it))
+                && connection.carries_session
+            {
+                self.parked.release(&connection.peer);
+            }
+        }
     }
 
     /// Executes and flushes actions while another thread may be in [`Wait::block`]. Returns whether
@@ -547,10 +570,16 @@ impl Net {
         self.resolving.retain(|waiting| waiting.link != link);
         let Some(token) = self.links.remove(&link) else { return };
         let Some(connection) = self.connections.get_mut(&token) else { return };
-        if connection.is_up() {
+        if connection.is_up() && !connection.needs_parking() {
             self.begin_close(token);
-        } else {
-            self.remove(token);
+        } else if let Some(connection) = self.remove(token) {
+            self.close_or_park(connection);
+        }
+    }
+
+    fn close_or_park(&mut self, connection: Connection) {
+        if connection.needs_parking() {
+            self.parked.add(connection.peer, connection.stream);
         }
     }
 
@@ -645,6 +674,7 @@ impl Net {
                 if connection.is_known_to_state_machine() {
                     self.report_down(connection.link, reason, wrong_node);
                 }
+                self.close_or_park(connection);
             }
         }
     }

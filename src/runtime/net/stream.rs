@@ -88,6 +88,13 @@ impl Stream {
         _ = setsockopt(stream, sockopt::KeepAlive, &true);
     }
 
+    /// Keeps the kernel from resetting the connection during an outage of a few minutes.
+    pub(super) fn disable_timeouts(&self) {
+        let Stream::Tcp(stream) = self else { return };
+        _ = setsockopt(stream, sockopt::KeepAlive, &false);
+        _ = setsockopt(stream, sockopt::TcpUserTimeout, &0);
+    }
+
     /// Reads `TCP_INFO`. If that fails, the connection looks healthy.
     #[expect(unsafe_code, reason = "nix lacks this socket option")]
     pub fn tcp_state(&self) -> TcpState {

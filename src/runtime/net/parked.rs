@@ -1,0 +1,53 @@
+//! Keeps a client's abandoned connections open until their replacements work.
+//!
+//! A node takes the end of a client's connection as the exit of its process, and then skips the
+//! grace period. On a lossy network, a close can arrive long before the next connection does.
+
+use std::collections::VecDeque;
+
+use super::stream::Stream;
+
+/// Beyond this, the oldest is closed. It leads to a node that has left, or has been superseded.
+const PARKED_MAX: usize = 32;
+
+/// Sockets that are neither read nor written, with the addresses of their nodes.
+#[derive(Debug, Default)]
+pub(super) struct Parked(VecDeque<(String, Stream)>);
+
+impl Parked {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn add(&mut self, peer: String, stream: Stream) {
+        stream.disable_timeouts();
+        self.0.truncate(PARKED_MAX - 1);
+        self.0.push_front((peer, stream));
+    }
+
+    /// Closes the connections to a node that has responded on a newer one.
+    pub fn release(&mut self, peer: &str) {
+        self.0.retain(|(other, _)| other != peer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::stream::Target;
+
+    #[test]
+    fn only_the_newest_connections_stay_open() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let target = Target::Tcp(listener.local_addr().unwrap());
+        let mut parked = Parked::default();
+
+        for number in 0..=PARKED_MAX {
+            parked.add(number.to_string(), Stream::connect(&target).unwrap());
+        }
+        assert_eq!(parked.0.len(), PARKED_MAX);
+
+        (1..=PARKED_MAX).for_each(|number| parked.release(&number.to_string()));
+        assert!(parked.is_empty());
+    }
+}
