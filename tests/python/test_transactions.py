@@ -117,3 +117,39 @@ def test_an_abandoned_checkpoint_is_freed(fs: dfs.FileSystem) -> None:
     gc.collect()
     assert reference() is None
     assert fs.cat("/*") == {"/file": b"old"}
+
+
+@pytest.mark.parametrize("codec", [None, "gzip"])
+def test_a_transaction_flushes_open_wrappers(fs: dfs.FileSystem, codec: str | None) -> None:
+    with fs.transaction:
+        text = fs.open("/file", "w", compression=codec)
+        text.write("new")
+
+    with fs.open("/file", "r", compression=codec) as file:
+        assert file.read() == "new"
+
+
+def test_a_discarded_file_cannot_be_committed(fs: dfs.FileSystem) -> None:
+    with fs.transaction:
+        file = fs.open("/file", "wb")
+        file.discard()
+
+    with pytest.raises(OSError, match="discarded"):
+        file.commit()
+    assert fs.ls("/") == []
+
+
+def test_a_task_commits_its_own_file_whatever_it_inherits(fs: dfs.FileSystem) -> None:
+    async def write(name: str) -> None:
+        with fs.open(name, "wb", autocommit=False) as file:
+            file.write(b"new")
+            if name == "/failed":
+                raise KeyError
+        file.commit()
+
+    async def main() -> None:
+        with fs.transaction:
+            await asyncio.gather(write("/failed"), write("/kept"), return_exceptions=True)
+
+    asyncio.run(main())
+    assert fs.cat("/*") == {"/kept": b"new"}

@@ -1,5 +1,6 @@
 """Compressors that close their file. The garbage collector would hide its errors."""
 
+import weakref
 from contextlib import closing, suppress
 from functools import cache
 from typing import Any
@@ -17,6 +18,7 @@ def compressed(file: File, codec: str) -> Any:
         # wrapper would then not be flushed at once.
         wrapper.__class__ = _closing(wrapper.__class__)
         wrapper._dfs_file, wrapper._dfs_close = file, vars(wrapper).pop("close", None)
+        file._wrappers.append(weakref.ref(wrapper))
     return wrapper
 
 

@@ -60,6 +60,7 @@ class File(io.BufferedIOBase):
         limit = block_size if isinstance(block_size, int) else 0
         self._block_max = limit or _BLOCK_BYTES_MAX
         self._staged = temporary
+        self._wrappers: list[weakref.ref[Any]] = []  # The outermost is last.
         self._lock = threading.RLock()
         self._position = 0
         self._block, self._block_start = b"", 0
@@ -68,7 +69,7 @@ class File(io.BufferedIOBase):
         self._whole_lines, self._lines = b"", _Lines()
         self._unsent = bytearray()  # Ends at the position.
         self._failure: BaseException | None = None
-        self._is_inherited = self._writes_through = False
+        self._is_inherited = self._writes_through = self._is_discarded = False
         self._target: Handle | Writer | None = handle.start_stream() if mode[0] in "wx" else handle
         if "a" in mode:
             self._position = handle.size()
@@ -281,20 +282,33 @@ class File(io.BufferedIOBase):
         if target:
             target.close()
 
+    def _close_wrappers(self) -> None:
+        """Closes the file through its text wrapper and compressor, which buffer data too."""
+        for reference in reversed(self._wrappers):
+            wrapper = reference()
+            is_detached = isinstance(wrapper, io.TextIOWrapper) and wrapper.buffer is None
+            if wrapper is not None and not is_detached and not self.closed:
+                wrapper.close()
+        self.close()
+
     def commit(self) -> None:
         """Closes a file that was opened with `autocommit=False`, and gives it its name."""
-        self.close()
+        self._close_wrappers()
         self._check_writes()
+        if self._is_discarded:
+            raise OSError(errno.ECANCELED, "the file has been discarded", self.path)
+
         if self._staged:
             self._staged.publish("x" not in self.mode)
-            self.discard()
+            self._staged.close()
+            self._staged = None
 
     def discard(self) -> None:
         """Closes and removes a file that was opened with `autocommit=False`."""
         if self._staged and not self._is_inherited:
             self._release()
             self._staged.close()
-            self._staged = None
+            self._staged, self._is_discarded = None, True
 
     def _cancel_if_open(self) -> None:
         """Drops the data, but leaves the file open, so that even its writer's `close` fails."""

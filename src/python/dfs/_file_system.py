@@ -9,6 +9,7 @@ import posixpath
 import re
 import sys
 import warnings
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
@@ -332,10 +333,16 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         # Only the block cache, which calls `_open` directly, may get a file that reads by path.
         kwargs.pop("cache_type", None)
         if "b" not in mode:
-            return super().open(path, mode, block_size, cache_options, compression, **kwargs)
+            text = super().open(path, mode, block_size, cache_options, compression, **kwargs)
+            if isinstance(file := getattr(text.buffer, "_dfs_file", text.buffer), File):
+                file._wrappers.append(weakref.ref(text))
+            return text
 
         name, batch = self._strip_protocol(path), _transactions.current(self)
         codec = get_compression(name, compression)
+        # A task that commits its own file does not depend on the transaction that it has inherited.
+        if batch and batch.is_inherited() and "autocommit" in kwargs:
+            batch = None
         autocommit = kwargs.pop("autocommit", batch is None)
         file = self._open(name, mode, autocommit=autocommit, block_size=block_size, **kwargs)
         if batch and not autocommit and file.writable():

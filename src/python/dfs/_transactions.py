@@ -40,7 +40,11 @@ class Batch:
         self.transaction, self.pid, self.is_over = transaction, os.getpid(), False
         self.files: deque[File] = deque()
         self._writers: dict[File, object] = {}
+        self._owner = _caller()
         self._lock = threading.Lock()
+
+    def is_inherited(self) -> bool:
+        return self._owner is not _caller()
 
     def add(self, file: File) -> None:
         with self._lock:
@@ -63,9 +67,10 @@ class Batch:
             if commit:
                 for file in self.files:
                     file._check_writes()
-                    file.close()
+                    file._close_wrappers()
                 for file in self.files:
-                    file.commit()
+                    if not file._is_discarded:
+                        file.commit()
         finally:
             for file in self.files:
                 file.discard()
