@@ -386,7 +386,7 @@ fn restoring_elsewhere_exposes_no_private_files() {
             set_mode(&file, 0o644);
         }
     };
-    for directory in ["public", "private", "private/sub"] {
+    for directory in ["public", "later", "private", "private/sub"] {
         create(directory, 0o755, Some("file"));
     }
     cluster.dfs_ok(&["snapshot", "/private", "old"]);
@@ -394,6 +394,7 @@ fn restoring_elsewhere_exposes_no_private_files() {
     let (whole, part) = (saves.path().join("whole"), saves.path().join("part"));
     cluster.dfs_ok(&["save", text(&whole)]);
     cluster.dfs_ok(&["save", text(&part), "/private/sub"]);
+    set_mode("later", 0o700);
     create("used", 0o755, Some("other"));
     create("used-private", 0o700, Some("other"));
     create("empty", 0o755, None);
@@ -409,6 +410,7 @@ fn restoring_elsewhere_exposes_no_private_files() {
         (&whole, "/private/sub/file", "file", &[("", 0o600)]),
         (&whole, "/private/sub/file", "private/beside", &[("", 0o644)]),
         (&whole, "/private/.snap/old/sub", "new/sub", &[("", 0o700)]),
+        (&whole, "/later", "earlier", &[("", 0o700)]),
         (&part, "/private/sub", "part", &[("", 0o700)]),
     ] {
         cluster.dfs_ok(&["restore", text(saves), source, "--to", &format!("/{target}")]);
@@ -417,4 +419,8 @@ fn restoring_elsewhere_exposes_no_private_files() {
             assert_eq!(found, *mode, "{target}{below} has mode {found:o}");
         }
     }
+
+    cluster.dfs_ok(&["rm", "-r", "/private"]);
+    cluster.dfs_ok(&["restore", text(&part), "/private/sub", "--to", "/orphan"]);
+    assert_eq!(fs::metadata(at("orphan")).unwrap().mode() & 0o777, 0o700);
 }

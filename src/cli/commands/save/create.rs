@@ -23,7 +23,7 @@ use super::rules::retention::Keep;
 use super::rules::tasks::Cluster;
 use super::snapshot::TempSnapshot;
 use super::walk::Saver;
-use super::{check, fit, history, prune, safeguards, user_snapshots};
+use super::{check, fit, history, privacy, prune, safeguards, user_snapshots};
 use crate::failure::Failure;
 use crate::host::mounts;
 use crate::interrupt;
@@ -273,6 +273,7 @@ impl Job<'_> {
                 return Err(failure.into());
             }
             let mut save = Manifest::new(String::new(), cluster, &path.bytes(), entry);
+            save.private = privacy::may_be_guarded(store, path);
             save.snapshots = saver
                 .save_snapshots(snapshots.snapshots, previous_snapshots.unwrap_or_default())?;
             save.emptied = saver.put_entries(&snapshots.emptied)?;

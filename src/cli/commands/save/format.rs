@@ -458,6 +458,9 @@ pub struct Manifest {
     /// Whether the cluster stored data compressed, and an automatic restore should do so too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compressed: bool,
+    /// Whether a directory above the saved one was private. Releases up to 0.5.0 did not record it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub private: bool,
     /// Whether file data is stored as whole chunks. Older releases stored only the used parts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub chunks: bool,

@@ -28,6 +28,9 @@ pub struct Access {
 }
 
 impl Access {
+    /// Stands for a private directory of which nothing else is known.
+    pub const ONLY_ROOT: Self = Access { mode: 0o700, uid: 0, gid: 0, has_acl: false };
+
     pub fn saved(entry: &Entry) -> Self {
         let has_acl = entry.attributes.iter().any(is_access_acl);
         Access { mode: entry.mode.0, uid: entry.uid, gid: entry.gid, has_acl }
@@ -58,11 +61,8 @@ pub struct Guard {
 
 /// The directories above `path` that the cluster has now.
 pub fn guards_above(store: &Store, path: &TreePath) -> Result<Vec<Guard>, Status> {
-    let mut paths = Vec::from_iter([TreePath::root()].into_iter().chain(path.with_parents()));
-    paths.pop();
-
     let mut guards = Vec::new();
-    for path in paths {
+    for path in ancestors(path) {
         match store.lookup(&path) {
             Ok(found) if found.kind == FileKind::Directory => {
                 guards.push(Guard { path, access: Access::current(&found) });
@@ -72,6 +72,20 @@ pub fn guards_above(store: &Store, path: &TreePath) -> Result<Vec<Guard>, Status
         }
     }
     Ok(guards)
+}
+
+/// Whether a directory above `path` is private, or cannot be examined.
+pub fn may_be_guarded(store: &Store, path: &TreePath) -> bool {
+    // Unlike a lookup, this takes nothing from a silent mount.
+    let is_public =
+        |it: &TreePath| store.find_source(it).is_ok_and(|it| !Access::current(&it).is_private());
+    !ancestors(path).iter().all(is_public)
+}
+
+fn ancestors(path: &TreePath) -> Vec<TreePath> {
+    let mut paths = Vec::from_iter([TreePath::root()].into_iter().chain(path.with_parents()));
+    paths.pop();
+    paths
 }
 
 /// A private directory among the `old` ones for which none of the `new` ones stands in.

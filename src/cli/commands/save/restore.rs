@@ -343,7 +343,8 @@ fn choose_path(
 }
 
 /// The directories down to and including the saved entry at `relative`. The save lacks those above
-/// its `root`, so the cluster's stand in for them.
+/// its `root`, so the cluster's stand in for them. A directory also counts with its current mode,
+/// since its owner may have closed it after the save.
 fn saved_guards(
     store: &Store,
     packs: &mut Packs,
@@ -353,12 +354,24 @@ fn saved_guards(
 ) -> Result<Vec<Guard>, Failure> {
     let failed = |status| Failure::status(root.display(), status);
     let mut guards = privacy::guards_above(store, root).map_err(failed)?;
+    let has_lost_ancestors = guards.len() < root.with_parents().count();
+    if save.private && has_lost_ancestors {
+        guards.push(Guard { path: root.absolute(), access: Access::ONLY_ROOT });
+    }
 
     for length in 0..=relative.len() {
         let names = &relative[..length];
         if let Some(found) = Selection::find(packs, save, names).map_err(Failure::new)? {
             let path = found.names.iter().fold(root.clone(), |path, name| path.join(name));
             if found.entry.kind == Kind::Directory {
+                match store.lookup(&path) {
+                    Ok(live) if live.kind == FileKind::Directory => {
+                        guards
+                            .push(Guard { path: path.absolute(), access: Access::current(&live) });
+                    }
+                    Ok(_) | Err(Status::NotFound | Status::NotDirectory) => {}
+                    Err(status) => return Err(failed(status)),
+                }
                 guards.push(Guard { path: path.absolute(), access: Access::saved(&found.entry) });
             }
         }
@@ -643,7 +656,9 @@ fn check_space(
     // The free inodes are only estimated, and a cluster of the same size may well have held more.
     let has_inodes = options.is_automatic || inodes <= inodes_max;
     if smallest <= bytes_max && has_inodes {
-        if compresses && stored > room {
+        // What the cluster still has of a compressed save can exceed the space that it takes.
+        let may_be_present = !options.is_automatic && save.compressed && used >= smallest;
+        if compresses && stored > room && !may_be_present {
             let warning = format!("the save fits only if its {needed} compress to {free}");
             output::warn(warning);
         }
