@@ -818,7 +818,7 @@ fn a_client_closes_a_late_connection_only_once_the_next_one_works() {
     let send = |net: &mut Net, link, body| {
         net.act(LinkAction::Send { link, frame: Frame { request: 1, body, payload: Bytes::new() } })
     };
-    let (mut pair, [old, new]) = (Pair::new(&tcp()), [1, 2].map(LinkId::outgoing));
+    let (mut pair, [old, new]) = (Pair::new(&tcp()), [1, 2].map(LinkId));
     let abandoned = pair.link(old, client_hello(Lane::Control));
     send(&mut pair.client, old, Body::Request(Request::Status));
 

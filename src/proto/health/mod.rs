@@ -254,7 +254,9 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
         Code::Restoring => {
             saves::restoring(findings.saves.0.as_ref()?, report.why_degraded.as_deref())
         }
-        Code::RestoreFailed => saves::restore_failure(findings.saves.0.as_ref()?),
+        Code::RestoreFailed => {
+            saves::restore_failure(findings.saves.0.as_ref()?, findings.too_old.0.as_ref())
+        }
         Code::SaveLate => saves::shortfall(findings.saves.0.as_ref()?),
         Code::SaveFailed => saves::save_failure(findings.saves.0.as_ref()?),
         Code::GarbageStuck => (findings.leaked_inodes > 0).then(|| {

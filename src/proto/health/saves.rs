@@ -1,6 +1,7 @@
 //! Health checks for automatic saves. At most one of them finds a problem.
 
 use crate::cluster::map::STILL_FORMING;
+use crate::types::Address;
 use crate::wire::internal::saves::{SavesReport, TaskProgress};
 
 pub(super) fn restoring(saves: &SavesReport, why_degraded: Option<&str>) -> Option<String> {
@@ -15,13 +16,20 @@ pub(super) fn restoring(saves: &SavesReport, why_degraded: Option<&str>) -> Opti
     })
 }
 
-pub(super) fn restore_failure(saves: &SavesReport) -> Option<String> {
+pub(super) fn restore_failure(saves: &SavesReport, too_old: Option<&Address>) -> Option<String> {
     let (saver, effect) = (saves.saver.as_ref()?, effect_of_restore(saves)?);
     if saves.is_away {
         return Some(format!("{effect} until {saver} has restored; start it"));
     }
+
     let (error, progress) = (error(saves)?, progress(saves));
-    Some(format!("{effect}, because {saver} cannot restore and is retrying{progress}: {error}"))
+    // The restore may lack the memory of the nodes that were refused.
+    let refusal = too_old.map_or(String::new(), |node| {
+        format!("{node} cannot join because its release is too old, so upgrade all such nodes; ")
+    });
+    Some(format!(
+        "{refusal}{effect}, because {saver} cannot restore and is retrying{progress}: {error}"
+    ))
 }
 
 pub(super) fn save_failure(saves: &SavesReport) -> Option<String> {

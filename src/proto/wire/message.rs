@@ -836,6 +836,9 @@ pub struct Findings {
     /// The first few silent clients that others are waiting for. Only the leader knows them.
     #[doc(hidden)]
     pub awaited: Since<29, Vec<AwaitedClient>>,
+    /// The last node that the leader has refused because of its release, until it has joined.
+    #[doc(hidden)]
+    pub too_old: Since<29, Option<Address>>,
 }
 
 /// The cluster-wide state of namespace replication.

@@ -255,6 +255,7 @@ impl Leader {
         findings.breakdown = Since(self.admission.space_holders.latest(&metadata.namespace));
         let leases = &self.admission.caching.leases;
         findings.awaited = Since(self.roster.awaited(io, &metadata.namespace, leases));
+        findings.too_old = Since(self.members.too_old.clone());
         findings
     }
 
