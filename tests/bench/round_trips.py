@@ -12,12 +12,12 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from links import Bench, Host, run, wait_for
+from hosts import Host, make_scratch, make_switch, remount, rerun_isolated, run, shut_down
+from systems import Comparison
 
 FILES = 100
 REPEATS = 20
@@ -87,10 +87,10 @@ def jobs(source: Path, here: Path, there: Path) -> Iterator[Job]:
         yield "lock and unlock, in turns", REPEATS, lock
 
 
-class RoundTrips(Bench):
+class RoundTrips(Comparison):
     def __init__(self, scratch: Path, millis: int) -> None:
         hosts = [Host(number, 10_000, scratch) for number in range(5)]
-        super().__init__(hosts[:3], mbit=10_000, mib=32)
+        super().__init__(hosts[:3], node_mib=256)
         self.clients, self.source, self.millis = hosts[3:], scratch, millis
         for number in range(FILES):
             directory = scratch / f"tree/{number // 10}"
@@ -100,13 +100,11 @@ class RoundTrips(Bench):
             shutil.make_archive(str(scratch / "tree"), kind, scratch, "tree")
 
     def delay(self, millis: int) -> None:
-        for host in self.hosts + self.clients:
+        for host in [*self.hosts, *self.clients]:
             run(f"tc -n {host.name} qdisc replace dev eth0 root netem delay {millis / 2}ms")
 
     def files(self, system: str, *mount: str | Path) -> None:
-        for host in self.clients:
-            host.client = host.start(*mount, host.point)
-        wait_for("the mounts", lambda: all(host.point.is_mount() for host in self.clients))
+        remount(self.clients, mount)
         # This waits for the end of NFS's grace period.
         write(self.clients[0].point / "first", sync=True)
         undelayed: dict[str, float] = {}
@@ -122,9 +120,7 @@ class RoundTrips(Bench):
                     trips = 1000 * waited / millis / count
                     print(f"{system:8} {label:32} {trips:5.1f}", flush=True)
         self.delay(0)
-        for host in self.clients + self.hosts:
-            host.unmount()
-            host.stop_servers()
+        shut_down([*self.clients, *self.hosts])
 
     def nfs(self) -> None:
         if not shutil.which("rpc.nfsd") or "nfsd" not in Path("/proc/filesystems").read_text():
@@ -163,16 +159,13 @@ def main() -> None:
     args = parser.parse_args()
     if not args.inside:
         print("Round trips per file or operation.", flush=True)
-        # All processes, mounts and links end with these namespaces.
-        unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", sys.executable]
-        os.execvp("unshare", [*unshare, *sys.argv, "--inside"])
-    run("mount -t tmpfs tmpfs /run")
-    scratch = Path(tempfile.mkdtemp(dir="/run"))
-    os.environ.update(HOME=str(scratch), TMPDIR=str(scratch))
+        rerun_isolated("--inside")
+        return
+
+    scratch = make_scratch()
     if args.modules:
         load_modules(args.modules)
-    run("ip link add switch up type bridge")
-    run("ip address add 198.18.0.254/24 dev switch")
+    make_switch()
     bench = RoundTrips(scratch, args.millis)
     bench.delay(0)
     for system in args.systems:
