@@ -78,9 +78,15 @@ class Host:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
                 raise OSError(ctypes.get_errno(), "setns failed")
 
-    def bytes_sent(self) -> int:
+    def port_counters(self) -> list[str]:
         rows = (line.split(":") for line in Path("/proc/net/dev").read_text().splitlines())
-        return next(int(row[1].split()[0]) for row in rows if row[0].strip() == self.name)
+        return next(row[1].split() for row in rows if row[0].strip() == self.name)
+
+    def bytes_sent(self) -> int:
+        return int(self.port_counters()[0])
+
+    def bytes_received(self) -> int:
+        return int(self.port_counters()[8])
 
     def unmount(self) -> None:
         if self.client:
