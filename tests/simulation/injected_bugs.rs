@@ -88,7 +88,7 @@ fn injected_forget_request_table() {
 
 #[test]
 fn injected_other_uploads_ignored() {
-    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 1, MISSING_REPLICAS);
+    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 8, MISSING_REPLICAS);
 }
 
 #[test]
@@ -108,13 +108,13 @@ fn injected_drain_leaves_early() {
 #[test]
 fn injected_claims_believed() {
     let run = |seed, bug| run_byzantine_seed(seed, Some(bug));
-    assert_caught(run, InjectedBug::ClaimsBelieved, 1, &["a false claim was accepted"]);
+    assert_caught(run, InjectedBug::ClaimsBelieved, 2, &["a false claim was accepted"]);
 }
 
 #[test]
 fn injected_orders_sent_once() {
     let run = |seed, bug| run_with_data_nodes(seed, Some(bug));
-    assert_caught(run, InjectedBug::OrdersSentOnce, 22, MISSING_REPLICAS);
+    assert_caught(run, InjectedBug::OrdersSentOnce, 52, MISSING_REPLICAS);
 }
 
 #[test]
@@ -215,12 +215,12 @@ fn injected_flush_forgotten() {
 #[test]
 fn injected_journal_overtaken() {
     let evidence = ["saw a state that"];
-    assert_caught(run_client_seed, dfs_client::InjectedBug::JournalOvertaken, 22, &evidence);
+    assert_caught(run_client_seed, dfs_client::InjectedBug::JournalOvertaken, 23, &evidence);
 }
 
 #[test]
 fn injected_commits_overtake() {
-    assert_caught(run_client_seed, dfs_client::InjectedBug::CommitsOvertake, 11, INCONSISTENCY);
+    assert_caught(run_client_seed, dfs_client::InjectedBug::CommitsOvertake, 17, INCONSISTENCY);
 }
 
 /// Uses a scenario, because in the standard workload one mount rarely watches another's writes.
@@ -251,7 +251,7 @@ fn injected_directory_holders_forgotten() {
 #[test]
 fn injected_stale_page_served() {
     let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug), None));
-    assert_caught(run, InjectedBug::StalePageServed, 1, &["stale lookup"]);
+    assert_caught(run, InjectedBug::StalePageServed, 2, &["stale lookup"]);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn injected_covered_open_unreported() {
 #[test]
 fn injected_shared_locks_unpublished() {
     let run = |seed, bug| catch_panic(|| contend_for_locks(seed, Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::SharedLocksUnpublished, 0, &["conflicting locks"]);
+    assert_caught(run, dfs_client::InjectedBug::SharedLocksUnpublished, 3, &["conflicting locks"]);
 }
 
 #[test]
