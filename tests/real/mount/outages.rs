@@ -95,16 +95,17 @@ fn a_removal_that_waits_leaves_the_parent_unlocked() {
     let removal = format!("exec {} rm -r ./tree", program("dfs").display());
     let mut remover = prepare(&other, "cd boxes", &removal);
     let mut bystander = prepare(&other, "cd boxes", "touch new; ls >/dev/null");
-    let mut file = fs::File::create(silent.path().join("boxes/tree/sub/file")).unwrap();
-    file.write_all(b"buffered").unwrap();
+    let mut writer = prepare(&silent, "exec 3>boxes/tree/sub/file; echo buffered >&3", ":");
 
     silent.signal(libc::SIGSTOP);
     proceed(&mut remover);
     wait_until(TIMEOUT, "the removal waits", || other.log_text().contains("not responding"));
     proceed(&mut bystander);
-    let status = wait_child(&mut bystander, TIMEOUT, "the bystander");
+    assert!(wait_child(&mut bystander, TIMEOUT, "the bystander").success());
 
     silent.signal(libc::SIGCONT);
-    assert!(status.success() && wait_child(&mut remover, TIMEOUT, "the removal").success());
+    proceed(&mut writer);
+    assert!(wait_child(&mut writer, TIMEOUT, "the writer").success());
+    assert!(wait_child(&mut remover, TIMEOUT, "the removal").success());
     assert_eq!(cluster.dfs(&["ls", "/boxes"]).text(), "new\n");
 }
