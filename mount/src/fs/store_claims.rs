@@ -31,6 +31,10 @@ impl Fs {
         }
     }
 
+    pub(super) fn awaits_claim(&self, ino: InodeId) -> bool {
+        self.claims.stage(ino) == Some(Stage::Requested) && !holds_write_delegation(&self.core, ino)
+    }
+
     /// Requests and releases claims. Returns whether it has sent anything.
     pub(super) fn advance_claims(&mut self, now: Time) -> bool {
         for ino in self.writebacks.files() {
@@ -64,12 +68,8 @@ impl Fs {
 
     /// Whether a program can exit before the file's queued writebacks are written.
     fn needs_cover(&self, ino: InodeId) -> bool {
-        // Before Linux 6.16, `close` waits for writebacks but `munmap` does not. A single page is
-        // written about as fast as a claim is granted.
-        let is_unawaited = self.kernel_cache.queues_writebacks()
-            && self.shadow_pages.may_outlive_descriptor(ino)
-            && self.writebacks.has_several_pages(ino)
-            && !holds_write_delegation(&self.core, ino);
+        let is_unawaited =
+            self.writebacks.has_unawaited(ino) && !holds_write_delegation(&self.core, ino);
         is_unawaited || self.barriers.delays_read_recall(ino) || self.writebacks.has_detached(ino)
     }
 

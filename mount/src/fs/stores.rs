@@ -48,8 +48,13 @@ impl Fs {
         let lacks_twins = self.shadow_pages.may_have_unshadowed(ino)
             && parts.iter().any(|part| part.twin.is_none());
         let (bytes, session) = (pages.range(), self.sessions_lost);
+        // Before Linux 6.16, `close` waits for writebacks but `munmap` does not.
+        let is_unawaited =
+            self.kernel_cache.queues_writebacks() && self.shadow_pages.may_outlive_descriptor(ino);
+        let changes = parts.clone();
         let new =
-            QueuedWriteback { ino, handle, bytes, sync, changes: parts.clone(), parts, session };
+            QueuedWriteback { ino, handle, bytes, sync, is_unawaited, changes, parts, session };
+
         self.claims.on_writeback(now, ino, token);
         self.writebacks.add(token, new, lacks_twins, self.stall_countdown(now));
         self.newly_blocked.push(token);
@@ -97,6 +102,8 @@ impl Fs {
             is_recalled: self.barriers.delays_read_recall(ino),
             cover: self.cover(ino),
             first_excluded: self.claims.first_excluded(ino),
+            awaits_claim: self.awaits_claim(ino),
+            has_crossed_gap: self.lease_gaps.has_crossed(ino),
         }
     }
 
@@ -199,6 +206,9 @@ impl Fs {
 
         let is_detached = self.writebacks.is_detached(token);
         let writeback = self.writebacks.remove(token);
+        if !self.writebacks.has_file(ino) {
+            self.lease_gaps.on_all_written(ino);
+        }
         self.writebacks.on_progress(self.stall_countdown(now));
         self.note_recall_progress(ino);
         if !is_detached {

@@ -24,6 +24,9 @@ pub(crate) struct LeaseGaps {
     /// The last known [`lease_epoch`](dfs_client::internal::lease_epoch).
     epoch: Option<u64>,
     doubts: BTreeMap<InodeId, Doubt>,
+    /// The files that may have stores from before a gap, with or without shadow copies. Their
+    /// programs may have exited during it.
+    crossed: BTreeSet<InodeId>,
 }
 
 impl LeaseGaps {
@@ -34,7 +37,9 @@ impl LeaseGaps {
         }
 
         if let Some(epoch) = self.epoch {
+            self.crossed.clear();
             for (ino, version) in versions() {
+                self.crossed.insert(ino);
                 self.doubts.entry(ino).or_insert(Doubt { epoch, version, own: BTreeSet::new() });
             }
         }
@@ -44,6 +49,17 @@ impl LeaseGaps {
 
     pub fn files(&self) -> Vec<InodeId> {
         self.doubts.keys().copied().collect()
+    }
+
+    pub fn has_crossed(&self, ino: InodeId) -> bool {
+        self.crossed.contains(&ino)
+    }
+
+    /// Called when the file has no more writebacks.
+    pub fn on_all_written(&mut self, ino: InodeId) {
+        if self.epoch.is_some() {
+            self.crossed.remove(&ino);
+        }
     }
 
     pub fn is_in_doubt(&self, ino: InodeId) -> bool {

@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use dfs_proto::countdown::Countdown;
-use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, InodeId};
@@ -57,6 +56,9 @@ pub(crate) struct Conditions {
     pub cover: Cover,
     /// See [`Claims::first_excluded`](super::claims::Claims::first_excluded).
     pub first_excluded: u64,
+    pub awaits_claim: bool,
+    /// Whether the stores may be from before a gap in the lease.
+    pub has_crossed_gap: bool,
 }
 
 /// How a writeback was detached.
@@ -75,6 +77,8 @@ pub(crate) struct QueuedWriteback {
     pub handle: Handle,
     pub bytes: Range<u64>,
     pub sync: bool,
+    /// Whether its program can exit even while it is attached.
+    pub is_unawaited: bool,
     pub changes: Vec<Diff>,
     /// Those of the changes that may not have been written yet.
     pub parts: Vec<Diff>,
@@ -203,10 +207,14 @@ impl WritebackQueue {
         self.files.get(&ino).is_some_and(|file| file.attached.range(..token).next().is_some())
     }
 
-    /// Whether the file's attached writebacks have more than one page.
-    pub fn has_several_pages(&self, ino: InodeId) -> bool {
-        let attached = self.files.get(&ino).into_iter().flat_map(|file| &file.attached);
-        attached.take(2).map(|token| self.by_token[token].length()).sum::<u64>() > PAGE_BYTES
+    pub fn has_file(&self, ino: InodeId) -> bool {
+        self.files.contains_key(&ino)
+    }
+
+    /// Whether the file's newest attached writeback [is unawaited](QueuedWriteback::is_unawaited).
+    pub fn has_unawaited(&self, ino: InodeId) -> bool {
+        let newest = self.files.get(&ino).and_then(|file| file.attached.last());
+        newest.is_some_and(|token| self.by_token[token].is_unawaited)
     }
 
     pub fn is_writing(&self, ino: InodeId) -> bool {
@@ -254,7 +262,8 @@ impl WritebackQueue {
         conditions: Conditions,
         stalled_bytes_max: u64,
     ) -> Option<(u64, Step)> {
-        let Conditions { is_recalled, cover, first_excluded } = conditions;
+        let Conditions { is_recalled, cover, first_excluded, awaits_claim, has_crossed_gap } =
+            conditions;
         let share = RUNNING_MAX.div_ceil(self.files.len().max(1));
         let file = self.files.get_mut(&ino)?;
 
@@ -303,6 +312,9 @@ impl WritebackQueue {
             None if token >= first_excluded => return None,
             Some(Custody::Late) if cover == Cover::Missing => return None,
             Some(Custody::Late) => Step::Check,
+            // An attempt that an outage has interrupted could otherwise land at any later time.
+            None if next.is_unawaited && awaits_claim => return None,
+            _ if next.is_unawaited && has_crossed_gap => Step::Check,
             _ => Step::Write,
         };
 
@@ -419,6 +431,7 @@ mod tests {
             handle,
             bytes,
             sync: false,
+            is_unawaited: false,
             changes: parts.clone(),
             parts,
             session: 0,
@@ -427,8 +440,13 @@ mod tests {
     }
 
     fn steps(queue: &mut WritebackQueue, is_recalled: bool) -> Vec<(u64, Step)> {
-        let conditions =
-            Conditions { is_recalled, cover: Cover::Present, first_excluded: u64::MAX };
+        let conditions = Conditions {
+            is_recalled,
+            cover: Cover::Present,
+            first_excluded: u64::MAX,
+            awaits_claim: false,
+            has_crossed_gap: false,
+        };
         let next = || queue.files().into_iter().find_map(|ino| queue.poll(ino, conditions, 20));
         let steps = std::iter::from_fn(next).collect();
         queue.check_invariants();

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use dfs_client::Call;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::InodeId;
@@ -157,6 +158,42 @@ fn stores_from_an_outage_give_way_to_later_writes() {
 
         check_content(&mut scene.run, healthy, &[7; SIZE]);
         assert_eq!(scene.sync(Duration::ZERO), was_written, "the loss must be reported");
+        Verdict::Correct
+    });
+}
+
+/// On these kernels, a program can exit before its mount has even heard of its stores.
+#[test]
+fn stores_of_a_program_that_exits_in_an_outage_give_way_to_later_writes() {
+    for_seeds(12, |seed, _, _| {
+        let linux = [Linux::V4_18, Linux::V6_1, Linux::V6_12][seed as usize % 3];
+        let length = [10, SIZE][seed as usize / 2 % 2];
+        let (mut run, mounts @ [absent, healthy]) = start_with(seed, linux, Level::OWN, None);
+        let ino = create_with(&mut run, healthy, "array", &[OLD; SIZE]);
+        let (file, mapping) = run_job(&mut run, absent, async move |kernel| {
+            let (file, mapping) = map_array(&kernel).await?;
+            kernel.flush(file).await?;
+            kernel.load(mapping, 0..SIZE as u64).await?;
+            Ok((file, mapping))
+        });
+        let program = Job::start(&mut run, absent, async move |kernel| {
+            kernel.store(mapping, 0, &vec![1; length]).await?;
+            kernel.sleep(Duration::from_millis(5)).await;
+            kernel.unmap(mapping).await;
+            Ok(())
+        });
+
+        let mut scene = Scene { run, mounts, file, unrelated: ino, is_cut_off: seed % 2 == 0 };
+        scene.while_absent(|run| {
+            run.run_for(SECOND);
+            run.call_ok(healthy, write(ino, &vec![7; SIZE].into()));
+            run.call_ok(healthy, Call::Sync { ino });
+        });
+        program.join(&mut scene.run);
+        scene.run.run_for(15 * SECOND);
+
+        check_content(&mut scene.run, healthy, &[7; SIZE]);
+        assert!(!scene.sync(Duration::ZERO), "the loss must be reported");
         Verdict::Correct
     });
 }
