@@ -111,6 +111,10 @@ impl Fs {
             Request::Read { ino, paged: true, .. } if self.kernel_cache.queues_writebacks() => {
                 claimed(ino).filter(|_| !self.barriers.delays_read_recall(ino))
             }
+            // The recall would have to skip the write's pages, which may be dirty and lack twins.
+            Request::Write { ino, .. } if self.kernel_cache.locks_written_pages(request) => {
+                claimed(ino).filter(|_| !self.barriers.delays_read_recall(ino))
+            }
             Request::Copy { from, to, .. } => claimed(from.0).or(claimed(to.0)),
             Request::Read { ino, .. }
             | Request::Write { ino, .. }

@@ -499,6 +499,11 @@ impl KernelCache {
         self.requests.writebacks(ino).next().is_none().then_some((span.first, span.end))
     }
 
+    /// Whether the kernel may keep all pages of this write locked until its reply.
+    pub(super) fn locks_written_pages(&self, write: &Request) -> bool {
+        self.files.is_old_kernel && !self.bypasses_pages(write)
+    }
+
     /// See [`Drains::skip_pages`].
     pub(super) fn skip_pages(&mut self, now: Time, id: u64, locked: BTreeSet<(u64, u64)>) {
         self.drains.skip_pages(id, locked, &mut self.notifications);
