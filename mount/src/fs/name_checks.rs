@@ -70,6 +70,11 @@ impl Fs {
             }
             None => Verdict::Send,
         };
+        let verdict = match verdict {
+            Verdict::Send => self.check_new_parent(now, token, &mut check, found.ino),
+            verdict => verdict,
+        };
+
         let reply = match verdict {
             Verdict::Send => check.reply,
             Verdict::WaitUntil(deadline) => {
@@ -193,6 +198,10 @@ impl Fs {
             self.rename_races.on_refused(now, lookup.link);
             // A repeated exchange can be in doubt about either name.
             self.rename_races.on_refused(now, source);
+            // Linux repeats the call only once, so the old dentry must be gone by then.
+            if is_directory {
+                self.kernel_cache.drop_alias(found.ino, lookup.parent());
+            }
             Verdict::Refuse
         } else {
             Verdict::Decoy
@@ -230,6 +239,30 @@ impl Fs {
         tracing::debug!(%directory, "the old dentry remains, so the kernel may refuse this one");
         self.rename_races.on_refused(now, lookup.link);
         Verdict::Send
+    }
+
+    /// Holds a repeated call on its way to a moved directory, until the old dentry is gone. Once it
+    /// has locked the new parent, it may block that drop again, and Linux has no third attempt.
+    fn check_new_parent(
+        &mut self,
+        now: Time,
+        token: u64,
+        check: &mut NameCheck,
+        ino: InodeId,
+    ) -> Verdict {
+        let refusal = self.rename_races.last_refusal(now);
+        let Some(old_parent) = refusal.and(self.kernel_cache.names.source_of_move_into(ino)) else {
+            return Verdict::Send;
+        };
+
+        // A permission check often comes from a call that has the old parent's lock.
+        if self.kernel_cache.is_getattr(token) {
+            return self.await_removals(now, check, old_parent).unwrap_or(Verdict::Send);
+        }
+
+        let deadline = check.lock_deadline + limits::KERNEL_NAMES_TTL;
+        let is_lookup = self.rename_races.lookup(token).is_some();
+        if is_lookup && now < deadline { Verdict::WaitUntil(deadline) } else { Verdict::Send }
     }
 
     /// Asks the cluster once whether the dentry is still correct. Returns whether an answer is

@@ -16,8 +16,15 @@ pub(super) struct Aliases {
     /// The parent and name under which the kernel has each directory, and the reverse.
     places: IdMap<InodeId, (InodeId, Vec<u8>)>,
     directories: BTreeMap<(InodeId, Vec<u8>), InodeId>,
-    /// The directory and its old parent, for each notification in flight.
-    dropping: BTreeMap<u64, (InodeId, InodeId)>,
+    /// By the ID of the notification in flight.
+    dropping: BTreeMap<u64, Move>,
+}
+
+#[derive(Debug)]
+struct Move {
+    ino: InodeId,
+    old_parent: InodeId,
+    new_parent: InodeId,
 }
 
 impl Aliases {
@@ -47,9 +54,14 @@ impl Aliases {
             && let Some((parent, name)) = self.forget(ino)
         {
             let drop = Notification::Invalidate(KernelInvalidation::Entry { parent, name });
-            self.dropping.insert(out.send(drop), (ino, parent));
+            self.dropping.insert(out.send(drop), Move { ino, old_parent: parent, new_parent });
         }
-        self.dropping.values().find(|(other, _)| *other == ino).map(|(_, parent)| *parent)
+        self.dropping.values().find(|it| it.ino == ino).map(|it| it.old_parent)
+    }
+
+    /// The old parent of a directory that has moved here, while its dentry is being dropped.
+    pub fn source_of_move_into(&self, directory: InodeId) -> Option<InodeId> {
+        self.dropping.values().find(|it| it.new_parent == directory).map(|it| it.old_parent)
     }
 
     pub fn on_notified(&mut self, id: u64) {

@@ -355,6 +355,11 @@ impl Names {
         self.aliases.drop_old(ino, to, out)
     }
 
+    /// See [`Aliases::source_of_move_into`].
+    pub fn source_of_move_into(&self, directory: InodeId) -> Option<InodeId> {
+        self.aliases.source_of_move_into(directory)
+    }
+
     pub(super) fn mark_removals(
         &mut self,
         now: Time,
