@@ -865,6 +865,16 @@ pub fn lease_epoch(core: &Core, now: Time) -> Option<u64> {
     has_lease(core, now).then(|| core.cluster.cache.delegations.lease_breaks())
 }
 
+/// Pins a write delegation whose recall waits for the mount, so that its revocation ends the
+/// session. Returns `false` if it is already gone.
+pub fn pin_recalled_write(core: &mut Core, ino: InodeId) -> bool {
+    let is_held = holds_write_delegation(core, ino);
+    if is_held {
+        core.cluster.update_write_state(ino, |state| state.is_pinned = true);
+    }
+    is_held
+}
+
 /// Whether the file's write delegation can end only with a recall, or with the session. See
 /// [`Core::keep_exclusive_write`].
 pub fn is_write_pinned(core: &Core, ino: InodeId) -> bool {

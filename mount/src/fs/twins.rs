@@ -4,7 +4,7 @@
 //! data version. If another mount has changed the file, its bytes cannot be told from this mount's
 //! stores, so the writeback fails.
 
-use dfs_client::internal::{has_lease, is_write_pinned, lease_epoch};
+use dfs_client::internal::{has_lease, is_write_pinned, lease_epoch, pin_recalled_write};
 use dfs_client::{Call, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -40,7 +40,10 @@ impl Fs {
         if self.lease_gaps.is_in_doubt(ino) {
             return false;
         }
-        self.core.keep_exclusive_write(now, ino) || self.barriers.delays_write_recall(ino)
+        if self.barriers.delays_write_recall(ino) {
+            return pin_recalled_write(&mut self.core, ino);
+        }
+        self.core.keep_exclusive_write(now, ino)
     }
 
     pub(super) fn read_twins(&mut self, now: Time, token: u64) {

@@ -46,7 +46,7 @@ impl Calls {
     ) -> Option<Request> {
         let revoked = BTreeSet::from_iter(suspension.revoked);
         let earlier = salvage.take();
-        // A pinned delegation covers mapped pages that were dirtied under a lock.
+        // A pinned delegation covers mapped pages that are written whole, or under a lock.
         let is_locked =
             |ino: &InodeId| self.data.locks.has_unpublished(*ino) || cluster.is_pinned(*ino);
         let has_lost_locks = suspension.has_lost_locks

@@ -29,7 +29,9 @@ impl<T: 'static> Job<T> {
         run.world.mount(mount).start_process(async move |kernel| {
             result.replace(Some(work(kernel).await));
         });
-        run.call(mount, Call::Map).expect("a call that wakes the mount");
+        // This call only wakes the mount, and is no part of the job.
+        let woken = run.call(mount, Call::Map);
+        assert!(matches!(woken, Ok(_) | Err(Status::SessionGone)), "{woken:?}");
         job
     }
 

@@ -91,37 +91,45 @@ impl Scene {
     }
 }
 
+fn share_rows_with_an_absent_mount(seed: u64, linux: Linux) -> Verdict {
+    let mut random = Random::new(!seed);
+    let mut scene = Scene::new(seed, linux, cache_bytes(seed), random.below(2 * SIZE as u64));
+    let healthy = scene.mounts[1];
+    scene.while_absent(|run| {
+        let file = store_rows(run, healthy, 1);
+        run_job(run, healthy, async move |kernel| kernel.sync(file).await);
+    });
+
+    let is_synced = scene.sync(Duration::from_secs(random.below(3)));
+    scene.run.run_for(5 * SECOND);
+    let found = run_job(&mut scene.run, healthy, async |kernel| {
+        kernel.read(open(&kernel, "array", O_RDONLY | O_DIRECT).await?, 0..SIZE as u64).await
+    });
+    assert_eq!(found.bytes.len(), SIZE);
+    for (at, byte) in found.bytes.into_iter().enumerate() {
+        let owner = (at / ROW % 2) as u8;
+        let is_reported_loss = owner == 0 && byte == OLD && !is_synced;
+        assert!(byte == owner || is_reported_loss, "byte {at} of rank {owner} is {byte}");
+    }
+
+    // The mount can store again.
+    scene.sync(Duration::ZERO);
+    scene.file = store_rows(&mut scene.run, scene.mounts[0], 0);
+    assert!(scene.sync(Duration::ZERO));
+    let expected = Vec::from_iter((0..SIZE).map(|at| (at / ROW % 2) as u8));
+    check_content(&mut scene.run, healthy, &expected);
+    Verdict::Correct
+}
+
 #[test]
 fn an_absent_mount_keeps_the_rows_of_another() {
-    for_seeds(20, |seed, linux, _| {
-        let mut random = Random::new(!seed);
-        let mut scene = Scene::new(seed, linux, cache_bytes(seed), random.below(2 * SIZE as u64));
-        let healthy = scene.mounts[1];
-        scene.while_absent(|run| {
-            let file = store_rows(run, healthy, 1);
-            run_job(run, healthy, async move |kernel| kernel.sync(file).await);
-        });
+    for_seeds(20, |seed, linux, _| share_rows_with_an_absent_mount(seed, linux));
+}
 
-        let is_synced = scene.sync(Duration::from_secs(random.below(3)));
-        scene.run.run_for(5 * SECOND);
-        let found = run_job(&mut scene.run, healthy, async |kernel| {
-            kernel.read(open(&kernel, "array", O_RDONLY | O_DIRECT).await?, 0..SIZE as u64).await
-        });
-        assert_eq!(found.bytes.len(), SIZE);
-        for (at, byte) in found.bytes.into_iter().enumerate() {
-            let owner = (at / ROW % 2) as u8;
-            let is_reported_loss = owner == 0 && byte == OLD && !is_synced;
-            assert!(byte == owner || is_reported_loss, "byte {at} of rank {owner} is {byte}");
-        }
-
-        // The mount can store again.
-        scene.sync(Duration::ZERO);
-        scene.file = store_rows(&mut scene.run, scene.mounts[0], 0);
-        assert!(scene.sync(Duration::ZERO));
-        let expected = Vec::from_iter((0..SIZE).map(|at| (at / ROW % 2) as u8));
-        check_content(&mut scene.run, healthy, &expected);
-        Verdict::Correct
-    });
+/// The outage begins while a recall is flushing pages that have no twins.
+#[test]
+fn whole_pages_do_not_outlive_a_revoked_delegation() {
+    share_rows_with_an_absent_mount(100_016, Linux::V6_1);
 }
 
 #[test]

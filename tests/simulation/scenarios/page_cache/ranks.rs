@@ -120,6 +120,12 @@ fn stores_to_different_bytes_survive_evictions() {
     }
 }
 
+/// A `write` keeps a dirty page locked while the mount has a claim.
+#[test]
+fn recall_does_not_skip_the_dirty_pages_of_a_write() {
+    update_array(100_000, Linux::V4_18, super::LOADS[0]);
+}
+
 #[test]
 fn an_array_that_nobody_changes_stays_cached() {
     for linux in Linux::ALL {
