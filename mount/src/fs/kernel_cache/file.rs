@@ -56,9 +56,10 @@ pub(super) struct File {
     /// A thread that may have yet to apply a reply that cannot be superseded, and that sets the
     /// size. It holds the inode lock until then. It is 0 if it is unknown, or one of several.
     resizing_thread: Option<u32>,
-    /// Whether such a reply has become outdated, and can undo a refresh, or even a truncation.
+    /// Whether such a reply has become outdated, and can undo a refresh.
     may_revert: bool,
-    may_regrow: bool,
+    /// The largest size that it can restore after a truncation, or 0.
+    may_regrow_to: u64,
     /// Whether such a reply, unlike that to a write, can also lower the size.
     may_shrink: bool,
     /// Set until the first attributes arrive if an earlier process gave the kernel its size.
@@ -156,9 +157,13 @@ impl File {
     fn on_foreign_size(&mut self, size: u64) {
         self.is_resized = true;
         self.may_revert |= self.resizing_thread.is_some();
-        if size < self.size.max(self.kernel_size) {
+
+        let old_size = self.size.max(self.kernel_size);
+        if size < old_size {
             self.is_oversized = true;
-            self.may_regrow |= self.resizing_thread.is_some();
+            if self.resizing_thread.is_some() {
+                self.may_regrow_to = self.may_regrow_to.max(old_size);
+            }
         }
     }
 
@@ -302,7 +307,7 @@ impl File {
     /// Called once outdated replies have been applied.
     pub fn on_reverted(&mut self) {
         self.is_resized = true;
-        self.is_oversized |= std::mem::take(&mut self.may_regrow);
+        self.is_oversized |= std::mem::take(&mut self.may_regrow_to) > self.size;
     }
 
     /// Completes an invalidation that was sent at `sent`.

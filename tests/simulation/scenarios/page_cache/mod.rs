@@ -142,7 +142,10 @@ fn check(count: u64, workload: Workload) {
 
 /// Runs `count` seeds. Any 20 consecutive seeds cover all kernels and loads.
 fn for_seeds(count: u64, test: impl Fn(u64, Linux, Load) -> Verdict) {
-    let seeds = seeds(0..count);
+    run_seeds(seeds(0..count), test);
+}
+
+fn run_seeds(seeds: impl Iterator<Item = u64> + Clone, test: impl Fn(u64, Linux, Load) -> Verdict) {
     let (mut failures, mut excused) = (Vec::new(), Vec::new());
     for seed in seeds.clone() {
         let (linux, load) = (Linux::ALL[seed as usize % 5], LOADS[seed as usize % 4]);
@@ -233,6 +236,14 @@ fn lock_shows_all_changes() {
 fn open_shows_all_changes() {
     let roles: &[Role] = &[Writer, Follower, Watcher, Toucher];
     check(20, small_file([roles; 2], Handover::Reopen, ALL_STEPS));
+}
+
+/// A needless attempt to lower it would wait for a `link` in the root, which waits for an `lseek`.
+#[test]
+fn size_is_not_lowered_once_the_file_has_regrown() {
+    let roles: &[Role] = &[Writer, Follower, Watcher, Toucher];
+    let workload = small_file([roles; 2], Handover::Reopen, ALL_STEPS);
+    run_seeds([100_037].into_iter(), |seed, linux, load| share_file(seed, linux, load, workload));
 }
 
 #[test]
