@@ -178,6 +178,21 @@ fn random_and_backward_reads_fetch_what_they_need_and_ask_the_leader_once() {
     assert!(backward.bytes < 21 * MIB && backward.queries == 1, "{backward:?}");
 }
 
+#[test]
+fn nearby_reads_of_a_file_that_exceeds_the_cache_fetch_no_gaps() {
+    const GROUP: usize = limits::VERIFY_GROUP_BYTES;
+    let mut file = File::new(32);
+    file.cluster.run.world.cache_bytes = Some(16 * MIB);
+    let page_in = |group: usize| group * GROUP..group * GROUP + PAGE;
+
+    let strided = file.read((0..200).map(|index| page_in(100 + 4 * index)), PAGE);
+    assert!(strided.bytes <= 210 * GROUP, "{strided:?}");
+
+    let cluster = |base: usize| (0..24).map(move |index| page_in(base + index * 27 % 64));
+    let clustered = file.read([900, 300, 1500, 600].into_iter().flat_map(cluster), PAGE);
+    assert!(clustered.bytes <= 100 * GROUP, "{clustered:?}");
+}
+
 /// The ranks of one host read adjacent blocks, and then skip those of the other hosts.
 #[test]
 fn a_host_fetches_little_of_the_other_hosts_blocks() {

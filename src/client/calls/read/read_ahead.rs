@@ -122,7 +122,7 @@ impl ReadAhead {
         };
 
         let until = limit(run.end, self.expected_end(file, run, read, room));
-        let sweep = file.current_sweep();
+        let sweep = file.current_sweep(room.cache_bytes);
         let beyond_sweep = sweep.map_or(0..0, |sweep| {
             let expected_end = double(sweep.end, sweep.end - sweep.start, sweep.previous_bytes);
             sweep.prefetched_until..limit(sweep.end, expected_end)

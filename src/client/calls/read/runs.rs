@@ -21,6 +21,7 @@ pub(super) const STREAM_BYTES_MIN: u64 = 512 << 10;
 pub(super) const DROP_BEHIND_BYTES_MIN: u64 = 16 << 20;
 pub(super) const RUNS_MAX: usize = 32;
 /// In a sweep, a gap of this size counts as read, because it is cheaper to transfer than to skip.
+/// That does not hold for a file that exceeds the cache, where the gaps displace useful data.
 const SWEEP_GAP_BYTES_MAX: u64 = 40 << 10;
 /// A shorter range may be just a header and an index.
 const SWEEP_BYTES_MIN: u64 = 256 << 10;
@@ -135,8 +136,10 @@ impl History {
     }
 
     /// The sweep that the latest read is part of.
-    pub(super) fn current_sweep(&self) -> Option<Sweep> {
-        let (members, Range { start, end }) = self.dense_runs()?;
+    pub(super) fn current_sweep(&self, cache_bytes: u64) -> Option<Sweep> {
+        let gap_bytes = if self.size <= cache_bytes { SWEEP_GAP_BYTES_MAX } else { 0 };
+        let (members, Range { start, end }) = self.dense_runs(gap_bytes)?;
+
         let (oldest, others) = members.split_first()?;
         let moves_down =
             oldest.end == end && others.iter().all(|run| oldest.last_read < run.first_read);
@@ -159,7 +162,7 @@ impl History {
 
     /// The longest series of latest runs that cover over three quarters of their range, and that
     /// range. They must be the majority, because a few random reads are often close by chance.
-    fn dense_runs(&self) -> Option<(&[Run], Range<u64>)> {
+    fn dense_runs(&self, gap_bytes: u64) -> Option<(&[Run], Range<u64>)> {
         let (mut start, mut end, mut covered) = (u64::MAX, 0, 0);
         let mut dense = None;
         for (index, run) in self.runs.iter().enumerate().rev() {
@@ -169,7 +172,7 @@ impl History {
             if 2 * index < self.runs.len() && covered > (end - start) / 4 * 3 {
                 dense = Some((&self.runs[index..], start..end));
             }
-            covered += SWEEP_GAP_BYTES_MAX;
+            covered += gap_bytes;
         }
         dense
     }
