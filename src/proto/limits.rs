@@ -171,8 +171,7 @@ pub const VOTER_REPLACE_AFTER: Duration = Duration::from_secs(5);
 ///
 /// With a shorter lease, mounts would lose their caches in every election. In simulation, an idle
 /// client learns of the new leader 1.2 to 2.7 s after the old one loses power, and its last renewal
-/// may be a second older still. A mount that is paused for a few seconds would also lose its
-/// unsynced writes to any file that another client wants.
+/// may be a second older still.
 pub const SESSION_LEASE: Duration = Duration::from_secs(4);
 /// Interval at which a client renews its session.
 pub const SESSION_RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -183,10 +182,10 @@ pub const SESSION_MARGIN: Duration = Duration::from_millis(500);
 pub const LEADERLESS_MIN: Duration = Duration::from_secs(3);
 /// Maximum number of predecessor cluster IDs that are remembered, one per `dfs recover`.
 pub const LINEAGE_MAX: usize = 16;
-/// An expired session is evicted after this delay, or as soon as another session needs something it
-/// holds.
+/// An expired session is evicted after this delay, or after its grace period if another session
+/// needs something it holds.
 pub const SESSION_EXPIRY_DELAY: Duration = Duration::from_secs(600);
-/// Default time without progress after which a client fails an operation.
+/// Default time without progress after which commands and libraries fail an operation.
 pub const OP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without a reply after which a client tries another node.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1000);
