@@ -674,6 +674,12 @@ impl Run {
     /// Phase 3: reads everything through a new client, which has cached nothing: no acknowledged
     /// change may be missing. Then deletes everything: no space may remain in use.
     fn audit(&mut self) {
+        // A mount that died before the cluster could record its `revoke_after` has the default one
+        // after an upgrade. Only a client with the default timeout waits that long.
+        if self.plan.older_nodes > 0 {
+            self.world.op_timeout = None;
+        }
+
         let reader = self.start_client(self.plan.clients);
         let Some(mut workload) = self.workload.take() else { return };
         for (check, call) in workload.final_calls() {
