@@ -674,8 +674,8 @@ impl Run {
     /// Phase 3: reads everything through a new client, which has cached nothing: no acknowledged
     /// change may be missing. Then deletes everything: no space may remain in use.
     fn audit(&mut self) {
-        // A mount that died before the cluster could record its `revoke_after` has the default one
-        // after an upgrade. Only a client with the default timeout waits that long.
+        // With older nodes, mounts always have the default `revoke_after`. After the upgrade, only
+        // a client with the default timeout waits that long for a dead one.
         if self.plan.older_nodes > 0 {
             self.world.op_timeout = None;
         }
