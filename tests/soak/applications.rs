@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use dfs_test_support::mixed_bytes;
 
-use crate::monitor::Run;
+use crate::monitor::{PROGRAM_TIMEOUT, Run};
 
 /// Pause between two rounds of the same program.
 const PAUSE: Duration = Duration::from_millis(150);
@@ -17,7 +17,7 @@ const COMMITS_PER_GC: u64 = 8;
 const COMMITS_PER_REPOSITORY: u64 = 24;
 /// SQLite's busy timeout. The writer on the other mount may hold the lock for the whole duration of
 /// a fault.
-const BUSY_MS: u64 = 60_000;
+const BUSY_MS: u128 = PROGRAM_TIMEOUT.as_millis();
 
 /// The running programs and their expected results.
 pub struct Programs {
@@ -35,6 +35,9 @@ struct Git {
     repositories: Mutex<()>,
     /// Upper 32 bits: the number of the newest repository. Lower 32 bits: how many commits it has.
     newest: AtomicU64,
+    /// The number of the repository that the other mount last began to read. An outage can keep
+    /// `git log` there while several newer ones are created.
+    in_use: AtomicU64,
 }
 
 impl Git {
@@ -170,9 +173,10 @@ fn repository(root: &Path, number: u64) -> PathBuf {
     root.join(format!("git-{number}"))
 }
 
-/// Creates one repository after another and commits to it, then removes the previous one.
+/// Creates one repository after another and commits to it, then removes those no longer in use.
 fn commit(run: &Run, root: &Path, shared: &Git) -> Result<(), String> {
     let wrong = |error: std::io::Error| format!("git's files: {error}");
+    let mut oldest = 1;
     for number in 1.. {
         let path = repository(root, number);
         fs::create_dir(&path).map_err(wrong)?;
@@ -202,9 +206,10 @@ fn commit(run: &Run, root: &Path, shared: &Git) -> Result<(), String> {
             }
             std::thread::sleep(PAUSE);
         }
-        if number > 1 {
-            let _locked = shared.repositories.lock().expect("the lock is not poisoned");
-            fs::remove_dir_all(repository(root, number - 1)).map_err(wrong)?;
+
+        while oldest < shared.in_use.load(Ordering::SeqCst) {
+            fs::remove_dir_all(repository(root, oldest)).map_err(wrong)?;
+            oldest += 1;
         }
     }
     Ok(())
@@ -217,6 +222,7 @@ fn verify_commits(run: &Run, root: &Path, shared: &Git) -> Result<(), String> {
             break;
         }
         let (number, commits) = shared.newest();
+        shared.in_use.store(number, Ordering::SeqCst);
         if number > 0 {
             // `git log` needs no lock: it tolerates concurrent commits and `git gc`.
             expect_commits(run, &repository(root, number), commits)?;
