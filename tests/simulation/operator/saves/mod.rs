@@ -34,6 +34,12 @@ fn a_flawed_save_is_pruned_two_restarts_later() {
     Operator::new(7_004_049, false).run_with(&OPERATIONS[..19]);
 }
 
+/// The power fails right after a copy was restored, and the next cluster restores its original.
+#[test]
+fn a_restored_copy_does_not_count_as_saved() {
+    Operator::new(501_398, false).run_with(&OPERATIONS[..21]);
+}
+
 #[test]
 fn saved_files_come_back() {
     if let Some(seed) = env_number("DFS_SEED") {

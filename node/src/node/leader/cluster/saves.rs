@@ -224,7 +224,9 @@ impl Saves {
         let Some((_, report, save)) = restored else { return };
         // A restore by hand begins a new series, whose first save is due.
         let is_automatic = ![ClusterId(0), namespace.map().cluster].contains(&save.series);
-        if next.is_closed && is_automatic && report.is_listed {
+        // After a copy, the next cluster could restore the original, which may have older files.
+        let is_repeatable = report.is_listed && !report.notes.0.is_copy;
+        if next.is_closed && is_automatic && is_repeatable {
             next.saved = Some(namespace.applied());
         }
         (next.base, next.is_closed) = (Some(save.name.clone()), false);
