@@ -3,14 +3,14 @@
 //! A page that can be stored into has a shadow copy, or else a delegation has kept other mounts
 //! from changing the file since the page was read. The file itself then serves as the twin. So:
 //!
-//! - A copy that was made under the current delegation is just discarded, and its page stays.
+//! - A copy that was made under the current delegation is replaced by a digest, and its page stays.
 //! - Any other copy is discarded once the kernel has dropped its page. Reads of the file slow down
 //!   if that falls behind.
 //! - A recall is acknowledged only when the pages without copies are gone, and the dirty ones have
 //!   read their twins. Their writebacks are [detached](super::stores) meanwhile.
 //! - Linux sends no writebacks during a truncation, which may be waiting for a mount in the same
 //!   position. The recall then restores all missing copies instead, beyond the budget.
-//! - If the delegation ends without a recall, the file must prove unchanged; see `twins.rs`.
+//! - If the delegation ends without a recall, the page must prove unchanged; see `twins.rs`.
 
 use std::ops::Range;
 use std::time::Duration;

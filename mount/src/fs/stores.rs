@@ -47,13 +47,20 @@ impl Fs {
         let parts = self.shadow_pages.changed_pages(ino, pages.offset, &pages.bytes);
         let lacks_twins = self.shadow_pages.may_have_unshadowed(ino)
             && parts.iter().any(|part| part.twin.is_none());
-        let (bytes, session) = (pages.range(), self.sessions_lost);
         // Before Linux 6.16, `close` waits for writebacks but `munmap` does not.
         let is_unawaited =
             self.kernel_cache.queues_writebacks() && self.shadow_pages.may_outlive_descriptor(ino);
-        let changes = parts.clone();
-        let new =
-            QueuedWriteback { ino, handle, bytes, sync, is_unawaited, changes, parts, session };
+        let new = QueuedWriteback {
+            ino,
+            handle,
+            bytes: pages.range(),
+            sync,
+            is_unawaited,
+            changes: parts.clone(),
+            digests: self.shadow_pages.digests(ino, &parts),
+            parts,
+            session: self.sessions_lost,
+        };
 
         self.claims.on_writeback(now, ino, token);
         self.writebacks.add(token, new, lacks_twins, self.stall_countdown(now));

@@ -1,8 +1,8 @@
 //! Reads the twins of pages without shadow copies from the file; see `evictions.rs`.
 //!
 //! After a [gap in the lease](super::mmap::lease_gaps), each read is followed by a query for the
-//! data version. If another mount has changed the file, its bytes cannot be told from this mount's
-//! stores, so the writeback fails.
+//! data version. If another mount has changed the file, the pages must match their digests.
+//! Otherwise its bytes cannot be told from this mount's stores, so the writeback fails.
 
 use dfs_client::internal::{has_lease, is_write_pinned, lease_epoch, pin_recalled_write};
 use dfs_client::{Call, Reply};
@@ -95,6 +95,10 @@ impl Fs {
 
         let ino = file.ino;
         if self.lease_gaps.is_foreign(ino, file.data_version) {
+            if self.match_digests(token, &twins) {
+                return self.use_twins(now, token, twins);
+            }
+
             // The next renewal, or the reply to a write, may yet explain the version.
             let is_final = has_lease(&self.core, now) && !self.writebacks.is_writing(ino);
             tracing::debug!(%ino, token, is_final, "the file has changed under its mapped pages");
@@ -106,6 +110,14 @@ impl Fs {
             self.lease_gaps.end_doubt(ino);
         }
         self.use_twins(now, token, twins);
+    }
+
+    fn match_digests(&self, token: u64, twins: &Result<Reply, Status>) -> bool {
+        let (Some(writeback), Ok(Reply::Bytes(data))) = (self.writebacks.get(token), twins) else {
+            return false;
+        };
+        let overlay = self.overlays.get(&token).map_or(&[][..], |(_, diffs)| diffs);
+        writeback.has_twins_in(&overlaid(writeback.bytes.start, data.clone(), overlay))
     }
 
     fn use_twins(&mut self, now: Time, token: u64, result: Result<Reply, Status>) {

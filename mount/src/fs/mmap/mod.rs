@@ -18,6 +18,7 @@ pub(crate) mod diff;
 pub(super) mod lease_gaps;
 mod lock_edges;
 mod page_bitmap;
+mod page_digests;
 pub mod reservations;
 pub mod shadow_pages;
 mod shadow_table;

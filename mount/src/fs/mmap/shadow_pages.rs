@@ -39,6 +39,7 @@ use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
 use super::diff::Diff;
 use super::lock_edges::LockEdges;
+use super::page_digests::{PageDigest, PageDigests};
 use super::shadow_table::{PAGE_BYTES, PageKey, ShadowTable};
 use crate::fs::request_state::PageChange;
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
@@ -106,6 +107,7 @@ pub struct ShadowPages {
     /// The pages for [`Self::take_zeroed`].
     zeroed: BTreeSet<(InodeId, u64)>,
     shadows: ShadowTable,
+    digests: PageDigests,
     pub(crate) locks: LockEdges,
 }
 
@@ -209,16 +211,25 @@ impl ShadowPages {
         if self.shadows.kept_memory() <= budget {
             return evictions;
         }
+
         let last_sequence = self.shadows.last_sequence();
         while self.shadows.kept_memory() > budget / 4 * 3
             && let Some(((ino, page), shadow)) = self.shadows.choose_oldest()
         {
+            let is_whole = shadow.bytes.len() == PAGE_BYTES;
             let matches_file = self.outdated.get(&ino).is_none_or(|last| shadow.sequence > *last)
                 && !shadow.may_be_zeroed()
                 && !self.has_mapping_and_direct_writer(ino);
             let bytes = page * PAGE_BYTES as u64..(page + 1) * PAGE_BYTES as u64;
-            if matches_file && !self.locks.is_near_edge(ino, page) {
-                self.shadows.remove((ino, page));
+            // A digest cannot follow the kernel's size within a page.
+            let needs_copy =
+                self.locks.is_near_edge(ino, page) || !is_whole && self.is_mappable(ino);
+
+            if matches_file && !needs_copy {
+                let shadow = self.shadows.remove((ino, page)).expect("it was just chosen");
+                if self.is_mappable(ino) {
+                    self.digests.insert((ino, page), &shadow.bytes);
+                }
                 self.add_unshadowed(ino, bytes);
                 evictions.discarded.insert(ino, 0);
             } else {
@@ -227,6 +238,8 @@ impl ShadowPages {
                 eviction.bytes = hull(&eviction.bytes, &bytes);
             }
         }
+
+        self.digests.trim(budget / 2);
         for (ino, count) in &mut evictions.discarded {
             *count = *self.discards.entry(*ino).and_modify(|count| *count += 1).or_insert(1);
         }
@@ -319,7 +332,7 @@ impl ShadowPages {
                     self.add_unshadowed(*ino, *offset..offset + bytes.len() as u64);
                     cached = false;
                 }
-                if !cached && !self.has_shadows(*ino) {
+                if !cached && !self.has_shadows(*ino) && !self.digests.has_file(*ino) {
                     return None;
                 }
                 if *kind == WriteKind::Mapped {
@@ -365,6 +378,8 @@ impl ShadowPages {
         if bytes.is_empty() {
             return;
         }
+
+        self.digests.remove(ino, bytes.clone());
         for key in self.shadows.keys(ino, bytes.clone()) {
             self.shadows.change(key, |shadow| {
                 let start = bytes.start.saturating_sub(key.1 * PAGE_BYTES as u64) as usize;
@@ -403,6 +418,7 @@ impl ShadowPages {
                 if self.is_writable(ino) =>
             {
                 for (key, offset_in_page, part) in split_into_pages(ino, offset, &bytes) {
+                    self.digests.on_written(key, &bytes[part.clone()]);
                     if cached && part.len() == PAGE_BYTES {
                         if self.shadows.get(key).is_none() {
                             self.shadows.insert(key, &bytes[part]);
@@ -430,6 +446,12 @@ impl ShadowPages {
             let shadow = self.shadows.get((ino, offset / PAGE_BYTES as u64))?;
             Some(shadow.twin(offset as usize % PAGE_BYTES, new))
         })
+    }
+
+    /// The offsets and digests of the pages that have no twins, if all are known.
+    pub(crate) fn digests(&self, ino: InodeId, parts: &[Diff]) -> Option<Vec<(u64, PageDigest)>> {
+        let pages = parts.iter().filter(|part| part.twin.is_none()).flat_map(Diff::pages);
+        pages.map(|(at, _)| Some((at, self.digests.get((ino, at / PAGE_BYTES as u64))?))).collect()
     }
 
     /// Diffs written-back data against the shadow pages, and returns the modified ranges with their
@@ -496,6 +518,7 @@ impl ShadowPages {
     }
 
     fn zero(&mut self, ino: InodeId, range: Range<u64>) {
+        self.digests.remove(ino, range.clone());
         for key in self.shadows.keys(ino, range.clone()) {
             self.shadows.change(key, |shadow| {
                 let (start, length) = (key.1 * PAGE_BYTES as u64, shadow.bytes.len() as u64);
@@ -508,6 +531,7 @@ impl ShadowPages {
     }
 
     fn discard_shadows(&mut self, ino: InodeId, bytes: Range<u64>) {
+        self.digests.remove(ino, bytes.clone());
         for key in self.shadows.keys(ino, bytes) {
             self.shadows.remove(key);
         }

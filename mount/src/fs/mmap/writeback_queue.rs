@@ -17,6 +17,8 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, InodeId};
 
 use super::diff::Diff;
+use super::page_digests::PageDigest;
+use super::shadow_table::PAGE_BYTES;
 use crate::fs::requests::Handle;
 
 /// Limits on the writebacks in progress. A file that has none may always start one.
@@ -82,6 +84,8 @@ pub(crate) struct QueuedWriteback {
     pub changes: Vec<Diff>,
     /// Those of the changes that may not have been written yet.
     pub parts: Vec<Diff>,
+    /// The offsets and digests of the twins that it arrived without, if all are known.
+    pub digests: Option<Vec<(u64, PageDigest)>>,
     /// The number of sessions that were lost before it arrived. No later one may write it.
     pub session: u64,
 }
@@ -132,6 +136,15 @@ impl QueuedWriteback {
 
     pub fn range(&self) -> ByteRange {
         ByteRange { offset: self.bytes.start, length: self.length() }
+    }
+
+    /// Whether `data`, the file's content in [`Self::range`], is known to have the missing twins.
+    pub fn has_twins_in(&self, data: &[u8]) -> bool {
+        let matches = |&(offset, digest): &(u64, PageDigest)| {
+            let start = (offset - self.bytes.start) as usize;
+            data.get(start..start + PAGE_BYTES).map(PageDigest::of) == Some(digest)
+        };
+        self.digests.as_ref().is_some_and(|digests| digests.iter().all(matches))
     }
 
     fn overlaps(&self, bytes: &Range<u64>) -> bool {
@@ -434,6 +447,7 @@ mod tests {
             is_unawaited: false,
             changes: parts.clone(),
             parts,
+            digests: None,
             session: 0,
         };
         queue.add(token, new, lacks_twins, Countdown::new(Time(0), Duration::from_secs(8)));

@@ -146,6 +146,42 @@ fn stores_outlast_the_lease_if_nobody_changes_their_file() {
     });
 }
 
+/// Each mount owns half of the pages, and the first has room for few shadow copies.
+#[test]
+fn stores_outlast_the_lease_if_nobody_changes_their_pages() {
+    for_seeds(10, |seed, linux, _| {
+        let cache_bytes = (1 + seed as usize % 8) * 8 * 4096;
+        let (mut run, mounts @ [absent, healthy]) =
+            start_with(seed, linux, Level::OWN, Some(cache_bytes));
+        let ino = create_with(&mut run, healthy, "array", &[OLD; SIZE]);
+        let (file, mapping) = run_job(&mut run, absent, async move |kernel| {
+            let (file, mapping) = map_array(&kernel).await?;
+            kernel.load(mapping, 0..SIZE as u64).await?;
+            kernel.sleep(Duration::from_millis(100)).await;
+            Ok((file, mapping))
+        });
+
+        let program = Job::start(&mut run, absent, async move |kernel| {
+            kernel.sleep(Duration::from_millis(500)).await;
+            kernel.store(mapping, 0, &[0; SIZE / 2]).await
+        });
+
+        let mut scene = Scene { run, mounts, file, unrelated: ino, is_cut_off: seed % 3 > 0 };
+        scene.while_absent(|run| {
+            run_job(run, healthy, async |kernel| {
+                let (file, mapping) = map_array(&kernel).await?;
+                kernel.store(mapping, SIZE as u64 / 2, &[1; SIZE / 2]).await?;
+                kernel.sync(file).await
+            });
+        });
+        program.join(&mut scene.run);
+
+        assert!(scene.sync(Duration::from_secs(seed % 3)));
+        check_content(&mut scene.run, healthy, &[[0; SIZE / 2], [1; SIZE / 2]].concat());
+        Verdict::Correct
+    });
+}
+
 /// The program gives up, so the leader cannot know of the stores that its mount keeps.
 #[test]
 fn stores_from_an_outage_give_way_to_later_writes() {
