@@ -161,11 +161,15 @@ impl Layouts {
             .unwrap_or(0)
     }
 
+    /// Whether layouts of the file have become obsolete.
+    pub(crate) fn has_changed(&self, ino: InodeId) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.has_changed)
+    }
+
     /// The range whose layout should be requested after a seek to `offset`.
     pub(crate) fn region(&self, ino: InodeId, data_version: u64, offset: u64) -> ByteRange {
-        let file = self.files.get(&ino);
-        let layouts = file.map_or(&[][..], |file| &file.layouts);
-        let has_changed = file.is_some_and(|file| file.has_changed)
+        let layouts = self.files.get(&ino).map_or(&[][..], |file| &file.layouts);
+        let has_changed = self.has_changed(ino)
             || layouts.iter().any(|layout| layout.version.data != data_version);
         let length_min = if has_changed { 1 } else { FIRST_QUERY_BYTES };
         let length = self.longest(ino, Some(data_version)).saturating_mul(2).max(length_min);

@@ -157,6 +157,21 @@ fn layout_queries_stay_small_for_changing_file() {
 }
 
 #[test]
+fn layout_queries_stay_small_for_strides_in_changing_file() {
+    let (mut world, _) = with_large_file(512);
+    for number in 1..=50 {
+        world.read(number * 20_000, 8000).unwrap();
+        world.files.get_mut(&INO).unwrap().version.data += 1;
+        world.recall_inode(number, INO);
+        world.confirm_invalidations();
+    }
+
+    // It takes two replies to notice a change.
+    let asked = extent_queries(&world);
+    assert!(asked[2..].iter().all(|range| range.length == 8000), "{asked:?}");
+}
+
+#[test]
 fn moved_chunk_causes_only_one_failed_fetch() {
     let (mut world, slot) = with_large_file(4 * limits::EXTENTS_ANSWER_MAX as u64);
     let mut random = Random::new(1);

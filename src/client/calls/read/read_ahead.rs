@@ -98,9 +98,9 @@ impl ReadAhead {
     }
 
     /// The length of the run that `read` would continue, or 0.
-    pub(crate) fn run_bytes(&self, ino: InodeId, read: ByteRange) -> u64 {
-        let Some(file) = self.files.get(&ino) else { return 0 };
-        file.position(read).map_or(0, |index| file.runs[index].length)
+    pub(crate) fn run_bytes(&self, ino: InodeId, read: ByteRange, allows_gap: bool) -> u64 {
+        let run = self.files.get(&ino).and_then(|file| file.runs.get(file.position(read)?));
+        run.filter(|run| allows_gap || run.next_offset == read.offset).map_or(0, |run| run.length)
     }
 
     pub(super) fn history_mut(&mut self, ino: InodeId) -> Option<&mut History> {

@@ -31,6 +31,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(2);
 pub(super) struct Run {
     pub(super) start: u64,
     pub(super) end: u64,
+    /// Where its latest read ended, without rounding.
+    pub(super) next_offset: u64,
     /// Bytes read minus bytes skipped, so that wide strides do not count as sequential.
     pub(super) length: u64,
     /// Bytes read. Other runs may have read what this one skipped.
@@ -125,6 +127,7 @@ impl History {
         run.end = run.end.max(end);
         run.length = (run.length - skipped + (end - start)).min(run.end - run.start);
         run.covered = (run.covered + (end - start)).min(run.end - run.start);
+        run.next_offset = read.end();
         run.last_read = number;
         run.read_at = now;
 

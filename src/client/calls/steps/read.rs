@@ -100,7 +100,10 @@ impl DataPath {
             prefetch_chunks(cluster, &mut self.chunks, layout, range, budget);
         }
 
-        read.run_bytes = self.read_ahead.run_bytes(ino, range);
+        // In a file that keeps changing, each stride would fetch all inline data ahead of it anew.
+        let allows_gap = !cluster.layouts.has_changed(ino);
+        read.run_bytes = self.read_ahead.run_bytes(ino, range, allows_gap);
+
         let is_cold = cached_layout.is_none();
         read.query_extents(cluster, id, cached_layout);
         self.register_call(cluster, caller, Work::Read(read));
