@@ -83,6 +83,11 @@ impl Fs {
             }
         }
 
+        // Most requests get no further.
+        if self.writebacks.is_empty() && self.claims.is_empty() {
+            return has_work;
+        }
+
         // Only now, so that the requests that have waited for one claim precede the next.
         has_work |= self.advance_claims(now);
 

@@ -43,6 +43,10 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
+    pub fn is_empty(&self) -> bool {
+        self.by_file.is_empty()
+    }
+
     pub fn stage(&self, ino: InodeId) -> Option<Stage> {
         self.by_file.get(&ino).map(|claim| claim.stage)
     }
