@@ -7,6 +7,7 @@
 //! Other releases read this format; see `process/connection.rs` for its version.
 
 use std::collections::VecDeque;
+use std::collections::hash_map::Entry::{Occupied, Vacant};
 
 use dfs_proto::internal::{IdMap, token_bits};
 use dfs_proto::link::SessionToken;
@@ -180,12 +181,12 @@ impl Ledger {
     }
 
     pub fn insert(&mut self, record: Record) {
-        let offset = match self.records.get(&record.key()) {
-            Some((_, old)) if *old == record => return,
-            Some((offset, _)) => *offset,
-            None => self.free_offsets.pop().unwrap_or((self.records.len() * RECORD_BYTES) as u64),
+        let end = (self.records.len() * RECORD_BYTES) as u64;
+        let offset = match self.records.entry(record.key()) {
+            Occupied(old) if old.get().1 == record => return,
+            Occupied(mut old) => old.insert((old.get().0, record)).0,
+            Vacant(free) => free.insert((self.free_offsets.pop().unwrap_or(end), record)).0,
         };
-        self.records.insert(record.key(), (offset, record));
         self.writes.push_back((offset, record.encode()));
     }
 
