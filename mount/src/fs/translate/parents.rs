@@ -17,8 +17,7 @@ pub(super) const UNKNOWN: InodeId = InodeId(0);
 /// stays, because its removal may be lost.
 #[derive(Debug, Default)]
 pub(crate) struct Parents {
-    /// The links of each inode, sorted.
-    links: IdMap<InodeId, Vec<Link>>,
+    links: BTreeSet<Link>,
     /// The newest link of each entry. A rename request does not name its inodes.
     by_entry: IdMap<Entry, InodeId>,
     /// Inodes that the kernel has forgotten, but whose links were still needed.
@@ -29,7 +28,9 @@ pub(crate) struct Parents {
 
 impl Parents {
     pub fn links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
-        self.links.get(&ino).map_or(&[][..], Vec::as_slice).iter().copied()
+        let entry = Entry { directory: UNKNOWN, name_hash: 0 };
+        let first = Link { ino, entry, is_directory: false };
+        self.links.range(first..).copied().take_while(move |link| link.ino == ino)
     }
 
     pub fn inode_at(&self, entry: Entry) -> Option<InodeId> {
@@ -41,7 +42,7 @@ impl Parents {
     }
 
     pub fn directories(&self) -> impl Iterator<Item = InodeId> {
-        self.links.select(|_, links| links.iter().any(|it| it.is_directory)).map(|(ino, _)| *ino)
+        self.links.iter().filter(|link| link.is_directory).map(|link| link.ino)
     }
 
     /// Records the result of a lookup, listing or creation. Returns whether the link is new.
@@ -56,7 +57,7 @@ impl Parents {
             self.remove_inode(ino);
         } else if self.links_of(ino).count() >= KNOWN_LINKS_MAX {
             let entry = Entry { directory: UNKNOWN, name_hash: 0 };
-            return self.add(Link { ino, entry, is_directory });
+            return self.links.insert(Link { ino, entry, is_directory });
         }
         self.insert(Link { ino, entry, is_directory });
         true
@@ -67,20 +68,20 @@ impl Parents {
     pub fn on_directory_used(&mut self, ino: InodeId) {
         if !self.is_directory(ino) {
             let entry = Entry { directory: ROOT, name_hash: 0 };
-            self.add(Link { ino, entry, is_directory: true });
+            self.links.insert(Link { ino, entry, is_directory: true });
         }
     }
 
     pub fn insert(&mut self, link: Link) {
-        self.add(link);
+        self.links.insert(link);
         self.by_entry.insert(link.entry, link.ino);
     }
 
     /// Removes the link of an entry that is being renamed.
     pub fn take(&mut self, entry: Entry) -> Option<Link> {
         let ino = self.by_entry.remove(&entry)?;
-        let links = self.links.get_mut(&ino)?;
-        Some(links.remove(links.iter().position(|link| link.entry == entry)?))
+        let link = self.links_of(ino).find(|link| link.entry == entry)?;
+        self.links.take(&link)
     }
 
     /// Drops the links of an inode that the kernel has forgotten, once they are not needed.
@@ -106,16 +107,10 @@ impl Parents {
         }
     }
 
-    /// Returns whether the link is new.
-    fn add(&mut self, link: Link) -> bool {
-        let links = self.links.entry(link.ino).or_insert_with(|| Vec::with_capacity(1));
-        let Err(index) = links.binary_search(&link) else { return false };
-        links.insert(index, link);
-        true
-    }
-
     fn remove_inode(&mut self, ino: InodeId) {
-        for link in self.links.remove(&ino).unwrap_or_default() {
+        loop {
+            let Some(link) = self.links_of(ino).next() else { return };
+            self.links.remove(&link);
             if self.by_entry.get(&link.entry) == Some(&ino) {
                 self.by_entry.remove(&link.entry);
             }
@@ -142,7 +137,7 @@ mod tests {
 
             let has_unknown = parents.links_of(ino).any(|link| link.entry.directory == UNKNOWN);
             assert_eq!(has_unknown, count > KNOWN_LINKS_MAX);
-            assert_eq!(parents.links_of(ino).count(), count.min(KNOWN_LINKS_MAX + 1));
+            assert_eq!(parents.links.len(), count.min(KNOWN_LINKS_MAX + 1));
         }
     }
 
