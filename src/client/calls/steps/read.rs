@@ -100,7 +100,7 @@ impl DataPath {
             prefetch_chunks(cluster, &mut self.chunks, layout, range, budget);
         }
 
-        // In a file that keeps changing, each stride would fetch all inline data ahead of it anew.
+        // Each write invalidates the layout, so strided reads would keep refetching inline data.
         let allows_gap = !cluster.layouts.has_changed(ino);
         read.run_bytes = self.read_ahead.run_bytes(ino, range, allows_gap);
 
