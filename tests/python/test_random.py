@@ -1,8 +1,10 @@
 """Random operations must have the results that they have on a local file system."""
 
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -106,6 +108,65 @@ def test_paths_while_a_mount_writes(fs: dfs.FileSystem, tmp_path: Path) -> None:
             fs.pipe("/reply", fs.cat(f"/out/{size:02}"))
             assert (mount / "reply").read_bytes() == b"x" * size
         comparison.result()
+
+
+def transaction_history(fs: Any, root: Path, seed: int) -> list[Any]:
+    """Leaves out nested blocks, where fsspec loses the files of the outer one."""
+    random, history = Random(seed), []
+
+    def record(step: str) -> None:
+        history.append((step, {path: fs.cat(path) for path in fs.find(root)}))
+
+    def write() -> None:
+        path, text = str(root / random.choice("abcde")), str(random.random())
+        calls: list[Callable[[], object]] = [
+            lambda: fs.pipe(path, text.encode()),
+            lambda: fs.write_text(path, text),
+        ]
+        random.choice(calls)()
+
+    def in_thread() -> None:
+        thread = threading.Thread(target=random.choice(writers))
+        thread.start()
+        thread.join()
+
+    def in_pool() -> None:
+        pool.submit(write).result()
+
+    def block() -> None:
+        with suppress(KeyError), fs.transaction:
+            for writer in random.choices(writers, k=random.randrange(4)):
+                writer()
+                record("in a block")
+            if random.random() < 0.5:
+                raise KeyError
+
+    def rollback() -> None:
+        fs.transaction.complete(commit=False)
+
+    writers = [write, in_thread, in_pool]
+    start, end = fs.start_transaction, fs.end_transaction
+    is_started = is_suspended = False
+    with ThreadPoolExecutor(2) as pool:
+        for step in [*random.choices([*writers, block, start, end, rollback], k=80), rollback]:
+            # Here, dfs commits the files from before the block, which fsspec has lost.
+            if step == end and is_suspended:
+                continue
+            step()
+            record(step.__name__)
+
+            if step == block:
+                is_suspended = is_started
+            elif step not in writers:
+                is_started, is_suspended = step == start, False
+    return history
+
+
+@pytest.mark.filterwarnings("ignore:dfs")
+@pytest.mark.parametrize("seed", SEEDS)
+def test_transactions(fs: dfs.FileSystem, tmp_path: Path, seed: int) -> None:
+    local = LocalFileSystem(skip_instance_cache=True)
+    assert transaction_history(fs, tmp_path, seed) == transaction_history(local, tmp_path, seed)
 
 
 def file_operation(file: Any, seed: float) -> Any:

@@ -10,7 +10,9 @@ from contextlib import suppress
 import pytest
 
 import dfs
-from support import in_child
+from support import Script, in_child
+
+pytestmark = pytest.mark.filterwarnings("error:dfs")
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -40,7 +42,7 @@ def test_overlapping_transactions_of_threads(fs: dfs.FileSystem, fails: bool) ->
     assert fs.cat("/second") == b"half and half"
 
 
-def test_other_threads_and_processes_stay_outside(fs: dfs.FileSystem) -> None:
+def test_forked_processes_stay_outside(fs: dfs.FileSystem) -> None:
     def write(name: str) -> None:
         fs.pipe(f"/{name}/piped", b"1")
         with fs.open(f"/{name}/appended", "a") as file:
@@ -52,12 +54,11 @@ def test_other_threads_and_processes_stay_outside(fs: dfs.FileSystem) -> None:
         fs.pipe("/dropped", b"1")
         in_child(lambda: write("child"))
         with ThreadPoolExecutor() as pool:
-            pool.submit(write, "thread").result()
             assert isinstance(pool.submit(fs.end_transaction).exception(), RuntimeError)
         raise KeyError
 
     names = ("piped", "appended", "own")
-    expected = {f"/{writer}/{name}": b"1" for writer in ("child", "thread") for name in names}
+    expected = {f"/child/{name}": b"1" for name in names}
     assert fs.cat("/", recursive=True) == expected
 
 
@@ -95,15 +96,72 @@ def test_a_task_that_outlives_its_transaction_fails(fs: dfs.FileSystem) -> None:
 
 
 def test_an_inner_transaction_commits_only_its_own_files(fs: dfs.FileSystem) -> None:
-    fs.start_transaction()
-    fs.pipe("/before", b"1")
     with fs.transaction:
-        fs.pipe("/inner", b"1")
-    fs.pipe("/after", b"1")
-    assert fs.ls("/") == ["/inner"]
+        fs.pipe("/before", b"1")
+        with fs.transaction:
+            fs.pipe("/inner", b"1")
+        fs.pipe("/after", b"1")
+        assert fs.ls("/") == ["/inner"]
+
+    assert fs.ls("/") == ["/after", "/before", "/inner"]
+
+
+def test_a_block_that_ends_early_leaves_the_outer_one_open(fs: dfs.FileSystem) -> None:
+    with fs.start_transaction():
+        fs.pipe("/outer", b"1")
+        with fs.transaction as inner:
+            fs.pipe("/inner", b"1")
+            inner.complete(commit=False)
+        assert fs.ls("/") == []
+
+    assert fs.ls("/") == ["/outer"]
+
+
+def test_a_second_start_replaces_the_first(fs: dfs.FileSystem) -> None:
+    fs.start_transaction()
+    fs.pipe("/first", b"1")
+    with pytest.warns(RuntimeWarning, match="/first is discarded"):
+        fs.start_transaction()
+    fs.pipe("/second", b"1")
+    fs.end_transaction()
+
+    fs.pipe("/later", b"1")
+    assert fs.ls("/") == ["/later", "/second"]
+    with pytest.warns(RuntimeWarning, match="no transaction"):
+        fs.end_transaction()
+
+
+def test_a_block_suspends_an_earlier_start(fs: dfs.FileSystem) -> None:
+    fs.start_transaction()
+    fs.pipe({"/before": b"1", "/inner": b"1", "/later": b"1"})
+    with fs.transaction:
+        fs.pipe("/inner", b"2")
+    with pytest.warns(RuntimeWarning, match="abandoned"):
+        fs.pipe("/later", b"2")
+    assert fs.ls("/") == ["/inner", "/later"]
 
     fs.end_transaction()
-    assert fs.ls("/") == ["/after", "/before", "/inner"]
+    assert fs.cat("/*") == {"/before": b"1", "/inner": b"2", "/later": b"2"}
+
+
+def test_a_start_ends_with_its_job_but_can_be_committed(fs: dfs.FileSystem) -> None:
+    def abandon() -> None:
+        fs.start_transaction()
+        fs.pipe("/staged", b"1")
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(abandon)
+        pool.submit(fs.pipe, "/later", b"1")
+    assert fs.ls("/") == ["/later"]
+
+    fs.end_transaction()
+    assert fs.ls("/") == ["/later", "/staged"]
+
+
+def test_exit_reports_an_unfinished_transaction(fs: dfs.FileSystem) -> None:
+    with Script('fs.start_transaction(); fs.pipe({"/a": b"", "/b": b""})') as script:
+        assert "never ended; dropped /a and 1 more" in script.communicate()[1]
+    assert fs.ls("/") == []
 
 
 def test_an_abandoned_checkpoint_is_freed(fs: dfs.FileSystem) -> None:
@@ -145,11 +203,13 @@ def test_a_task_commits_its_own_file_whatever_it_inherits(fs: dfs.FileSystem) ->
             file.write(b"new")
             if name == "/failed":
                 raise KeyError
-        file.commit()
+        if name == "/kept":
+            file.commit()
 
     async def main() -> None:
         with fs.transaction:
-            await asyncio.gather(write("/failed"), write("/kept"), return_exceptions=True)
+            await asyncio.gather(*map(write, ["/failed", "/kept", "/left"]), return_exceptions=True)
 
-    asyncio.run(main())
-    assert fs.cat("/*") == {"/kept": b"new"}
+    with pytest.warns(RuntimeWarning, match="its writer"):
+        asyncio.run(main())
+    assert fs.cat("/*") == {"/kept": b"new", "/left": b"new"}

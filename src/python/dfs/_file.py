@@ -70,6 +70,8 @@ class File(io.BufferedIOBase):
         self._unsent = bytearray()  # Ends at the position.
         self._failure: BaseException | None = None
         self._is_inherited = self._writes_through = self._is_discarded = False
+        self._is_complete = False  # Whether it was closed, and not because of an exception.
+        self._commits_itself = False
         self._target: Handle | Writer | None = handle.start_stream() if mode[0] in "wx" else handle
         if "a" in mode:
             self._position = handle.size()
@@ -270,9 +272,15 @@ class File(io.BufferedIOBase):
         with self._lock:
             try:
                 if not self.closed and not self._is_inherited:
-                    self.flush()
+                    self._finish()
+                    self._is_complete = sys.exception() is None
             finally:
                 self._release()
+
+    def _finish(self) -> None:
+        self.flush()
+        if self._commits_itself:
+            self._publish()
 
     def _release(self) -> None:
         """Closes the target explicitly, because a stored traceback may still refer to it."""
@@ -298,10 +306,21 @@ class File(io.BufferedIOBase):
         if self._is_discarded:
             raise OSError(errno.ECANCELED, "the file has been discarded", self.path)
 
-        if self._staged:
-            self._staged.publish("x" not in self.mode)
-            self._staged.close()
-            self._staged = None
+        self._publish()
+
+    def _publish(self) -> None:
+        with self._lock:
+            if self._staged:
+                self._staged.publish("x" not in self.mode)
+                self._staged.close()
+                self._staged = None
+
+    def _commit_when_closed(self) -> None:
+        """Lets a thread finish a file whose transaction has been committed."""
+        with self._lock:
+            self._commits_itself = True
+            if self.closed and not self._is_discarded:
+                self.commit()
 
     def discard(self) -> None:
         """Closes and removes a file that was opened with `autocommit=False`."""
@@ -328,7 +347,7 @@ class File(io.BufferedIOBase):
         # stay open. Unlike `IOBase.__del__`, this also lets Python print a failure.
         self._writes_through = True
         if self._needs_flush():
-            self.flush()
+            self._finish()
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self.writable():
@@ -375,6 +394,8 @@ def _flush_all() -> None:
         file._writes_through = True
         try:
             texts.get(file, file).flush()
+            if file._commits_itself:
+                file._publish()
         except (OSError, ValueError) as error:
             print(f"dfs: could not flush {file.path} at exit: {error}", file=sys.stderr)
 

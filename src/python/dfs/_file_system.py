@@ -26,6 +26,7 @@ from fsspec.implementations.local import make_path_posix
 from fsspec.utils import other_paths, stringify_path
 
 from . import _sessions, _transactions
+from ._batch import Batch
 from ._compression import compressed
 from ._file import BlockCacheFile, File
 from ._native import Session, parse_size
@@ -160,7 +161,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
 
     @property
     def transaction(self) -> Transaction:
-        """A block whose files appear when it ends. Other threads and processes stay outside it."""
+        """A block whose files appear when it ends. It covers the work that it starts."""
         return self.transaction_type(self)
 
     def start_transaction(self) -> Transaction:
@@ -338,16 +339,30 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
                 file._wrappers.append(weakref.ref(text))
             return text
 
-        name, batch = self._strip_protocol(path), _transactions.current(self)
+        name = self._strip_protocol(path)
         codec = get_compression(name, compression)
-        # A task that commits its own file does not depend on the transaction that it has inherited.
-        if batch and batch.is_inherited() and "autocommit" in kwargs:
-            batch = None
-        autocommit = kwargs.pop("autocommit", batch is None)
-        file = self._open(name, mode, autocommit=autocommit, block_size=block_size, **kwargs)
-        if batch and not autocommit and file.writable():
+        autocommit = kwargs.pop("autocommit", None)
+        batch = None if autocommit else self._batch_for(name, mode)
+        is_manual = autocommit is not None and not autocommit
+
+        is_direct = not batch and not is_manual
+        file = self._open(name, mode, autocommit=is_direct, block_size=block_size, **kwargs)
+        if batch and is_manual and not batch.is_own():
+            batch.add_manual(file)
+        elif batch:
             batch.add(file)
         return compressed(file, codec) if codec else file
+
+    def _batch_for(self, path: str, mode: str) -> Batch | None:
+        if "w" in mode or "x" in mode:
+            return _transactions.for_write(self, path)
+
+        # A transaction refuses changes in place. Its workers may still keep a log outside it,
+        # unless the commit would replace that file.
+        batch = _transactions.current(self) if "a" in mode or "+" in mode else None
+        if batch is None:
+            return None
+        return batch if batch.is_own() or batch.pending(path) else None
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
         kind = mode.replace("b", "", 1).replace("+", "", 1)
@@ -447,7 +462,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
         values = path if isinstance(path, Mapping) else {path: value}
         files = {self._strip_protocol(name): memoryview(data) for name, data in values.items()}
         is_exclusive = kwargs.get("mode") == "create"
-        if self._intrans or is_exclusive:
+        if is_exclusive or any(_transactions.for_write(self, name) for name in files):
             for name, data in files.items():
                 with self._staged(name, is_exclusive) as file:
                     file.write(data)
@@ -467,8 +482,9 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
 
     @contextmanager
     def _staged(self, path: Path, is_exclusive: bool) -> Iterator[File]:
-        mode, batch = "xb" if is_exclusive else "wb", _transactions.current(self)
-        file = self._open(self._strip_protocol(path), mode, autocommit=False)
+        name = self._strip_protocol(path)
+        batch = _transactions.for_write(self, name)
+        file = self._open(name, "xb" if is_exclusive else "wb", autocommit=False)
         try:
             yield file
             file.close()

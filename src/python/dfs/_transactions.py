@@ -1,122 +1,209 @@
-"""Transactions that belong to the code that began them.
+"""Decides which transaction a write belongs to, and which one a call begins or ends.
 
-fsspec keeps one transaction in each file system object, which threads, asyncio tasks and forked
-processes share. Each could then commit or drop the files of the others. Here, a transaction is
-found through a context variable instead.
+fsspec keeps one transaction in each file system object, so unrelated threads, asyncio tasks and
+forked processes commit or drop each other's files. Here, a transaction covers the code that began
+it and the work which that code starts.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import os
+import sys
 import threading
+import warnings
 from collections import deque
-from contextlib import suppress
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, Self
 
 import fsspec.transaction
+
+from . import _native_threads
+from ._batch import Batch, State, unfinished
+from ._threads import Scope, has_finished, inherited_by, scope
 
 if TYPE_CHECKING:
     from ._file import File
     from ._file_system import FileSystem
 
-# The innermost is last.
-_batches: ContextVar[tuple[Batch, ...]] = ContextVar("dfs_transactions", default=())
+_OUTSIDE = "is written outside the transaction, because "
+_ROLLED_BACK = _OUTSIDE + "that was rolled back before this worker had finished"
+_SUSPENDED = _OUTSIDE + "start_transaction() seems to be abandoned; use `with fs.transaction`"
+_OTHER_OBJECT = _OUTSIDE + "this thread has another file system object; pass it `fs`, not a URL"
+_OTHER_THREAD = _OUTSIDE + "that did not start this thread, although it may have queued its work"
+_UNKNOWN = "it is unclear for whom a library writes it; give each thread its own FileSystem"
 
 
-def _caller() -> object:
-    with suppress(RuntimeError):
-        if task := asyncio.current_task():
-            return task
-    return threading.current_thread()
+def _of(fs: FileSystem, batches: Iterable[Batch]) -> list[Batch]:
+    return [each for each in tuple(batches) if each.fs is fs and each.pid == os.getpid()]
 
 
-class Batch:
-    """The files of one transaction. Tasks that are created within it inherit it."""
-
-    def __init__(self, transaction: Transaction) -> None:
-        self.transaction, self.pid, self.is_over = transaction, os.getpid(), False
-        self.files: deque[File] = deque()
-        self._writers: dict[File, object] = {}
-        self._owner = _caller()
-        self._lock = threading.Lock()
-
-    def is_inherited(self) -> bool:
-        return self._owner is not _caller()
-
-    def add(self, file: File) -> None:
-        with self._lock:
-            if self.is_over:
-                file.discard()
-                raise OSError(errno.ECANCELED, "the transaction has ended", file.path)
-            self.files.append(file)
-            self._writers[file] = _caller()
-
-    def complete(self, commit: bool) -> None:
-        """Commits nothing if a write has failed, or if another task is still writing."""
-        with self._lock:
-            self.is_over = True
-
-        for file, writer in self._writers.items():
-            if writer is not _caller():
-                file._cancel_if_open()
-
-        try:
-            if commit:
-                for file in self.files:
-                    file._check_writes()
-                    file._close_wrappers()
-                for file in self.files:
-                    if not file._is_discarded:
-                        file.commit()
-        finally:
-            for file in self.files:
-                file.discard()
-
-
-def _unfinished(fs: FileSystem) -> list[Batch]:
-    return [each for each in _batches.get() if each.transaction.fs is fs and not each.is_over]
+def _innermost(fs: FileSystem, batches: Scope) -> Batch | None:
+    return next((each for each in reversed(_of(fs, batches)) if each.state is State.OPEN), None)
 
 
 def current(fs: FileSystem) -> Batch | None:
-    """The transaction that the caller's writes are part of."""
-    batches = _unfinished(fs)
-    return batches[-1] if batches and batches[-1].pid == os.getpid() else None
+    """The transaction that the caller has begun or inherited."""
+    return _innermost(fs, scope.get())
+
+
+def for_write(fs: FileSystem, path: str) -> Batch | None:
+    """The transaction that a new file joins. Warns if the program may expect another answer."""
+    batches = scope.get()
+    if not batches and not unfinished:
+        return None
+
+    if not batches and _native_threads.is_native():
+        batches = _scope_of_library(fs, path)
+    elif not current(fs) and threading.current_thread() is not threading.main_thread():
+        for each in _of(fs, unfinished):
+            if each.has_fed_queue:
+                each.warn(path, _OTHER_THREAD)
+
+    batch = _innermost(fs, batches)
+    for each in reversed(batches):
+        if each is batch:
+            break
+        if each.pid == os.getpid():
+            _bypass(each, fs, path)
+    return batch
+
+
+def _bypass(batch: Batch, fs: FileSystem, path: str) -> None:
+    """Handles a write that is in the scope of `batch`, but does not join it."""
+    if batch.fs is not fs:
+        # fsspec caches an object for each thread, so the program has not chosen this one.
+        is_twin = fs._options == batch.fs._options and fs._cache.get(fs._fs_token) is fs
+        if is_twin and batch.thread != threading.get_ident() and batch.state is State.OPEN:
+            batch.warn(path, _OTHER_OBJECT)
+    elif batch.state is State.DISCARDED and not batch.is_own():
+        batch.warn(path, _ROLLED_BACK)
+    elif batch.state is State.SUSPENDED:
+        batch.warn(path, _SUSPENDED)
+        batch.supersede({path})
+
+
+def _possible_scopes(thread: int) -> list[Scope]:
+    """The scope of another thread. Of its asyncio tasks, only the owners' scopes are known."""
+    known, of_other_tasks = inherited_by(thread), []
+    is_certain = False
+    for batch in [each for each in unfinished.copy() if each.thread == thread]:
+        if not isinstance(batch.owner, asyncio.Task) or batch.owner.done():
+            known += (batch,)
+        elif batch.owner is asyncio.current_task(batch.owner.get_loop()):
+            known, is_certain = (*known, batch), True
+        else:
+            of_other_tasks.append(batch)
+
+    return [known] if is_certain else [known, *((*known, each) for each in of_other_tasks)]
+
+
+def _scope_of_library(fs: FileSystem, path: str) -> Scope:
+    """A native thread works for the thread that has called its library."""
+    candidates = _of(fs, unfinished)
+    writers = _native_threads.dataset_writers(path)
+    callers = writers or _native_threads.possible_callers() or [each.thread for each in candidates]
+    scopes = {_innermost(fs, each): each for thread in callers for each in _possible_scopes(thread)}
+    batches = [batch for batch in scopes if batch]
+
+    if len(batches) == 1:
+        if None in scopes or not _native_threads.is_library_call(sys._getframe()):
+            batches[0].warn(path, f"joins the open transaction, although {_UNKNOWN}")
+        return scopes[batches[0]]
+    if writers and not batches:
+        return scopes[None]
+
+    for batch in batches or candidates:
+        batch.warn(path, _OUTSIDE + _UNKNOWN)
+    return ()
 
 
 class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
-    """Begins and ends the caller's transaction. It has no state, so threads may share it."""
+    """Begins and ends the caller's transaction. Threads may share it."""
 
     def __init__(self, fs: FileSystem, **kwargs: Any) -> None:
         self.fs = fs
+        self._was_started = False
 
     @property
     def files(self) -> deque[File]:
         return batch.files if (batch := current(self.fs)) else deque()
 
-    def start(self) -> None:
-        batch = current(self.fs)
-        if batch is None or batch.transaction is not self:
-            outer = (each for each in _batches.get() if not each.is_over)
-            _batches.set((*outer, Batch(self)))
+    def _begin(self) -> Batch:
+        batch, self._was_started = Batch(self), True
+        scope.set((*scope.get(), batch))
+        self._forget_ended()
+        return batch
 
-    def complete(self, commit: bool = True) -> None:
-        batches = self._own() or _unfinished(self.fs)
-        if not batches:
-            if commit:
-                raise RuntimeError("no transaction to commit; end it where it was started")
+    def _forget_ended(self) -> None:
+        scope.set(tuple(each for each in scope.get() if each.is_block or each in unfinished))
+
+    def _without_block(self) -> list[Batch]:
+        """The transactions from `start`, which nothing ends if the program fails."""
+        return [each for each in _of(self.fs, unfinished) if not each.is_block]
+
+    def start(self) -> None:
+        """Replaces an unfinished predecessor, as in fsspec, so that a program can try again."""
+        batch = current(self.fs)
+        if batch and batch.transaction is self and batch.is_block and batch.is_own():
             return
 
-        batch = batches[-1]
-        _batches.set(tuple(each for each in _batches.get() if each is not batch))
-        # A forked child that leaves the block must not touch its parent's files.
-        if batch.pid == os.getpid():
-            batch.complete(commit)
+        for batch in self._without_block():
+            if batch.is_own() or has_finished(batch.owner):
+                files = batch.pending()
+                batch.complete(commit=False)
+                if files:
+                    batch.warn(files[0].path, "is discarded with its unfinished transaction")
+        self._begin()
 
-    def _own(self) -> list[Batch]:
-        return [each for each in _unfinished(self.fs) if each.transaction is self]
+    def complete(self, commit: bool = True) -> None:
+        batches = _of(self.fs, unfinished)
+        if self._was_started:
+            batches = [each for each in batches if each.transaction is self]
+        # Another thread may end a transaction, unless it is a block's.
+        allowed = [each for each in batches if each.is_own() or not each.is_block]
+        in_scope = [each for each in allowed if each in scope.get()]
+        # A stranger's error handler must not silently discard the files of another thread.
+        is_deliberate = commit or self._was_started
+        is_handed_over = len(allowed) == 1 and is_deliberate
+
+        if in_scope or is_handed_over:
+            try:
+                (in_scope or allowed)[-1].complete(commit)
+            finally:
+                self._forget_ended()
+        elif commit and batches:
+            raise RuntimeError("no transaction to commit; end it where it was started")
+        elif commit:
+            warnings.warn("dfs: there is no transaction to commit", RuntimeWarning, stacklevel=3)
+        elif allowed:
+            warnings.warn("dfs: this thread has no transaction", RuntimeWarning, stacklevel=2)
+
+    def __enter__(self) -> Self:
+        # `with fs.start_transaction()` has begun it already.
+        batch = current(self.fs)
+        if not batch or batch.transaction is not self or batch.is_block or not batch.is_own():
+            batch = self._begin()
+        batch.is_block = True
+        return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.complete(commit=kind is None)
+        # A generator can leave its block in another context than it entered it in.
+        batches = (*unfinished, *scope.get())
+        blocks = [each for each in batches if each.transaction is self and each.is_block]
+        # A forked child that leaves the block must not touch its parent's files.
+        if not blocks or blocks[-1].pid != os.getpid():
+            return
+
+        block = blocks[-1]
+        paths = {file.path for file in block.pending()}
+        try:
+            block.complete(commit=kind is None)
+        finally:
+            block.is_block = False
+            self._forget_ended()
+            # As in fsspec, a block can be the retry of a `start` that will never be ended.
+            for batch in self._without_block():
+                if batch.is_own():
+                    batch.suspend()
+                    batch.supersede(paths if block.state is State.COMMITTED else set())

@@ -1,0 +1,59 @@
+"""Threads that Python did not start, such as the pools of pyarrow and DuckDB.
+
+They get their work outside Python, so the stacks of all threads are the only evidence about them.
+"""
+
+import sys
+import threading
+from traceback import walk_stack
+from types import FrameType
+
+# The innermost frames of threads that wait for Python code, and hence not for a library.
+_IDLE = {
+    "concurrent.futures.thread._worker",
+    "multiprocessing.pool._handle_results",
+    "multiprocessing.pool._handle_tasks",
+    "multiprocessing.pool.worker",
+    "selectors.select",
+    "threading._shutdown",
+    "threading._wait_for_tstate_lock",
+    "threading.join",
+    "threading.wait",
+}
+
+
+def _name(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+
+
+def is_native() -> bool:
+    return isinstance(threading.current_thread(), threading._DummyThread)
+
+
+def is_library_call(innermost: FrameType) -> bool:
+    """Whether native code entered Python just to use a file, and not to run an application."""
+    *_, (outermost, _) = walk_stack(innermost)
+    return _name(outermost).startswith(("dfs.", "fsspec.", "pyarrow."))
+
+
+def dataset_writers(path: str) -> list[int]:
+    """The threads that wait for pyarrow to write a dataset that contains `path`."""
+    threads = []
+    for thread, innermost in sys._current_frames().items():
+        for frame, _ in walk_stack(innermost):
+            if _name(frame) == "pyarrow.dataset.write_dataset":
+                base = str(frame.f_locals.get("base_dir")).removeprefix("dfs:").strip("/")
+                if path.startswith(f"/{base}/"):
+                    threads.append(thread)
+    return threads
+
+
+def possible_callers() -> list[int]:
+    """The other threads that may be waiting for a library."""
+    return [
+        thread
+        for thread, frame in sys._current_frames().items()
+        if thread != threading.get_ident()
+        and _name(frame) not in _IDLE
+        and not is_library_call(frame)
+    ]
