@@ -4,19 +4,41 @@ use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::{Mutex, PoisonError};
 
 use dfs_client::internal::{errno, interruptible};
 use dfs_proto::status::Status;
 use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;
 
+/// Locked only with the GIL, so it is never contended, nor held during a fork.
+static INTERRUPTED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
+
+/// Fails the current and future calls of exactly these threads, named as by `threading.get_ident`.
+#[pyfunction]
+pub fn interrupt_threads(threads: Vec<usize>) {
+    *INTERRUPTED.lock().unwrap_or_else(PoisonError::into_inner) = threads;
+}
+
+fn check_thread(_: Python<'_>) -> PyResult<()> {
+    // SAFETY: this call has no preconditions.
+    let thread = unsafe { libc::pthread_self() } as usize;
+    if INTERRUPTED.lock().unwrap_or_else(PoisonError::into_inner).contains(&thread) {
+        return Err(PyOSError::new_err((libc::ECANCELED, "Python is exiting")));
+    }
+    Ok(())
+}
+
 /// Runs `work` without the GIL. Python's signal handlers run meanwhile, and one that raises an
 /// exception abandons the work.
 pub fn wait<T: Send>(py: Python<'_>, work: impl FnOnce() -> T + Send) -> PyResult<T> {
+    check_thread(py)?;
+
     py.detach(|| {
         let raised = Rc::new(Cell::new(None));
         let slot = raised.clone();
-        let should_stop = move || match Python::try_attach(|py| py.check_signals()) {
+        let check = |py: Python<'_>| check_thread(py).and_then(|()| py.check_signals());
+        let should_stop = move || match Python::try_attach(check) {
             Some(Err(exception)) => {
                 slot.set(Some(exception));
                 true
@@ -65,9 +87,13 @@ impl<T: Send> Held<T> {
     /// Passes the value to `release`, unless it is gone. A destructor cannot raise
     /// `KeyboardInterrupt`, so this gives up at the first check. No data depends on it: the package
     /// flushes first, and the leader evicts a silent session.
+    ///
+    /// It keeps the GIL. Libraries drop files on their own threads, even while Python exits. Such a
+    /// thread would never get the GIL back, and its pool would wait for it forever. Closing a file
+    /// only queues a message, so little but the end of a session waits at all.
     pub fn close(&mut self, release: fn(T)) {
         let Some(value) = self.0.take() else { return };
-        Python::try_attach(|py| py.detach(|| interruptible(|| true, || release(value))));
+        interruptible(|| true, || release(value));
     }
 }
 

@@ -15,6 +15,8 @@ mod _native {
     use pyo3::prelude::*;
 
     #[pymodule_export]
+    use crate::calls::interrupt_threads;
+    #[pymodule_export]
     use crate::file::{Handle, Staged, Writer};
     #[pymodule_export]
     use crate::session::Session;

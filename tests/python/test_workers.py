@@ -97,6 +97,37 @@ def test_exit_while_threads_are_in_calls(fs: dfs.FileSystem) -> None:
         assert fs.read_text("/held") == str(round)
 
 
+@pytest.mark.parametrize("read", ["to_table()", "head(1)"])
+def test_exit_after_pyarrow_has_read(fs: dfs.FileSystem, read: str) -> None:
+    fs.pipe({f"/table/{n}.csv": b"n\n" + b"1\n" * 10_000 for n in range(40)})
+    run_script(f"""
+        import pyarrow.dataset
+        signal.alarm(60)
+        pyarrow.dataset.dataset("/table", format="csv", filesystem=fs).{read}
+    """)
+
+
+def test_exit_cancels_the_call_of_a_native_thread(cluster: dfs.LocalCluster) -> None:
+    code = """
+        import _thread
+        def read():
+            try:
+                file.read()
+            except OSError as error:
+                os.write(1, error.strerror.encode())
+        fs.pipe("/file", bytes(1 << 20))
+        file = dfs.FileSystem(timeout=600).open("/file")
+        pause()
+        thread = _thread.start_new_thread(read, ())
+        while "_file.py" not in repr(sys._current_frames().get(thread)):
+            time.sleep(0.01)
+    """
+    with Script(code) as script:
+        script.paused()
+        with stopped(*cluster.processes):
+            assert script.finish() == "Python is exiting"
+
+
 def test_vanished_workers_keep_no_session_or_space(cluster: dfs.LocalCluster) -> None:
     fs = dfs.FileSystem()
     fs.pipe("/file", os.urandom(4 * MIB))

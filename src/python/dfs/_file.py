@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import fsspec.spec
 
+from ._exit import drain_native_threads
 from ._native import Handle, Staged, Writer
 
 if TYPE_CHECKING:
@@ -384,7 +385,6 @@ def _after_fork() -> None:
         file._is_inherited = file.writable()
 
 
-@atexit.register
 def _flush_all() -> None:
     """Python does not finalize every object at exit, and hides the errors of text files."""
     files = {file for file in _all_files() if file._needs_flush()}
@@ -400,4 +400,7 @@ def _flush_all() -> None:
             print(f"dfs: could not flush {file.path} at exit: {error}", file=sys.stderr)
 
 
+# In reverse order, so that the flush comes first and is not interrupted.
+atexit.register(drain_native_threads)
+atexit.register(_flush_all)
 os.register_at_fork(after_in_child=_after_fork)

@@ -8,6 +8,7 @@ import threading
 from traceback import walk_stack
 from types import FrameType
 
+_FILE_PACKAGES = ("dfs.", "fsspec.", "pyarrow.")
 # The innermost frames of threads that wait for Python code, and hence not for a library.
 _IDLE = {
     "concurrent.futures.thread._worker",
@@ -33,7 +34,18 @@ def is_native() -> bool:
 def is_library_call(innermost: FrameType) -> bool:
     """Whether native code entered Python just to use a file, and not to run an application."""
     *_, (outermost, _) = walk_stack(innermost)
-    return _name(outermost).startswith(("dfs.", "fsspec.", "pyarrow."))
+    return _name(outermost).startswith(_FILE_PACKAGES)
+
+
+def file_users() -> list[int]:
+    """The other native threads that are in a call to a file or a file system."""
+    threads = []
+    for thread, innermost in sys._current_frames().items():
+        names = [_name(frame) for frame, _ in walk_stack(innermost)]
+        is_python = thread == threading.get_ident() or names[-1] == "threading._bootstrap"
+        if not is_python and any(name.startswith(_FILE_PACKAGES) for name in names):
+            threads.append(thread)
+    return threads
 
 
 def dataset_writers(path: str) -> list[int]:
