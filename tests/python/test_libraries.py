@@ -2,7 +2,10 @@
 
 import subprocess
 import sys
+import uuid
 from pathlib import Path
+
+import pytest
 
 import dfs
 
@@ -18,6 +21,23 @@ def test_pandas(fs: dfs.FileSystem) -> None:
         assert pandas.read_csv(url).equals(frame)
     frame.to_pickle("dfs:///a.pickle")
     assert pandas.read_pickle("dfs:///a.pickle").equals(frame)
+
+
+def test_the_manual_replaces_a_table(fs: dfs.FileSystem) -> None:
+    import pandas
+
+    manual = (Path(__file__).parents[2] / "src/python/README.md").read_text()
+    section = manual.split("### Replace a partitioned table")[1]
+    recipe = section.split("```")[1].removeprefix("python")
+    old = pandas.DataFrame({"day": range(4), "price": 1})
+    old.to_parquet("dfs:///sales", partition_cols=["day"])
+
+    exec(recipe, {"fs": fs, "uuid": uuid, "frame": old[:2].assign(price=2)})
+    with pytest.raises(FileNotFoundError):
+        exec(recipe, {"fs": fs, "uuid": uuid, "frame": old[:0]})
+
+    assert list(pandas.read_parquet("dfs:///sales").price) == [2, 2]
+    assert fs.ls("/") == ["/sales"]
 
 
 def test_numpy(fs: dfs.FileSystem) -> None:
