@@ -3,8 +3,12 @@
 They get their work outside Python, so the stacks of all threads are the only evidence about them.
 """
 
+import gc
+import os
 import sys
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from traceback import walk_stack
 from types import FrameType
 
@@ -22,9 +26,34 @@ _IDLE = {
     "threading.wait",
 }
 
+_gc_lock = threading.RLock()
+os.register_at_fork(
+    before=_gc_lock.acquire, after_in_parent=_gc_lock.release, after_in_child=_gc_lock.release
+)
+
+
+@contextmanager
+def _without_gc() -> Iterator[None]:
+    """Python 3.11 can collect garbage in `sys._current_frames`, with the list of threads locked.
+
+    If a finalizer then yields the GIL to a thread that leaves Python, the two deadlock.
+    """
+    with _gc_lock:
+        was_enabled = gc.isenabled()
+        try:
+            gc.disable()
+            yield
+        finally:
+            if was_enabled:
+                gc.enable()
+
 
 def _name(frame: FrameType) -> str:
     return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
+
+
+def _stack(innermost: FrameType) -> list[str]:
+    return [_name(frame) for frame, _ in walk_stack(innermost)]
 
 
 def is_native() -> bool:
@@ -33,21 +62,22 @@ def is_native() -> bool:
 
 def is_library_call(innermost: FrameType) -> bool:
     """Whether native code entered Python just to use a file, and not to run an application."""
-    *_, (outermost, _) = walk_stack(innermost)
-    return _name(outermost).startswith(_FILE_PACKAGES)
+    return _stack(innermost)[-1].startswith(_FILE_PACKAGES)
 
 
+@_without_gc()
 def file_users() -> list[int]:
     """The other native threads that are in a call to a file or a file system."""
     threads = []
     for thread, innermost in sys._current_frames().items():
-        names = [_name(frame) for frame, _ in walk_stack(innermost)]
+        names = _stack(innermost)
         is_python = thread == threading.get_ident() or names[-1] == "threading._bootstrap"
         if not is_python and any(name.startswith(_FILE_PACKAGES) for name in names):
             threads.append(thread)
     return threads
 
 
+@_without_gc()
 def dataset_writers(path: str) -> list[int]:
     """The threads that wait for pyarrow to write a dataset that contains `path`."""
     threads = []
@@ -60,8 +90,9 @@ def dataset_writers(path: str) -> list[int]:
     return threads
 
 
+@_without_gc()
 def possible_callers() -> list[int]:
-    """The other threads that may be waiting for a library."""
+    """The other threads that may be waiting for a library. DuckDB's `execute` leaves no frame."""
     return [
         thread
         for thread, frame in sys._current_frames().items()
