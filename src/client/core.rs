@@ -41,6 +41,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, InodeId, Name};
 use dfs_proto::wire::check;
 use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::internal::mount_risks::RiskReport;
 use dfs_proto::wire::internal::patience::WAIT_NOTICE;
 use dfs_proto::wire::internal::{Freshness, PROGRESS_NOTICE};
 use dfs_proto::wire::message::{Failure, Notice, Response};
@@ -922,6 +923,20 @@ pub fn on_paged_read(core: &mut Core, ino: InodeId, range: ByteRange) {
 pub fn note_read(core: &mut Core, now: Time, ino: InodeId, counts: impl FnOnce() -> bool) {
     core.set_time(now);
     core.cluster.note_read(ino, counts);
+}
+
+/// Sends the description again with this report, without waiting for the next renewal.
+pub fn report_risk(core: &mut Core, now: Time, report: RiskReport) {
+    let io = &mut core.cluster.io;
+    io.environment.risk_report = report;
+    if !io.is_ready() || io.environment.description.is_none() {
+        return;
+    }
+
+    core.set_time(now);
+    core.cluster.requests.describe_again();
+    core.cluster.requests.describe(&mut core.cluster.io);
+    core.pump();
 }
 
 /// Requests the file's write delegation, unless another session has the file open.

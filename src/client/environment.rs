@@ -7,6 +7,7 @@ use std::time::Duration;
 use dfs_proto::cluster::map::Member;
 use dfs_proto::internal::MachineKey;
 use dfs_proto::types::NodeId;
+use dfs_proto::wire::internal::mount_risks::RiskReport;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
 /// Settings that are not part of the public `Config`. The default is right for any client.
@@ -25,6 +26,8 @@ pub struct Environment {
     pub cluster_has_saves: bool,
     /// What `dfs sessions` shows about this client.
     pub description: Option<ClientDescription>,
+    /// Is sent with the description.
+    pub risk_report: RiskReport,
     /// Whether queries leave out what unresponsive sessions have buffered, instead of revoking
     /// their delegations. Only for clients without a cache.
     pub inspects: bool,

@@ -2,15 +2,15 @@
 //! release supports all levels from the first up to its own. Peers exchange their levels in the
 //! handshake, and the connection uses the lower one.
 //!
-//! All format changes between two releases share one level. To add level 30, raise [`Level::OWN`]
+//! All format changes between two releases share one level. To add level 31, raise [`Level::OWN`]
 //! and describe the level there. Released encodings never change. Types are only extended at the
 //! end, in one of these ways:
 //!
-//! - `field: Since<30, T>`, if an older peer can do without the field.
-//! - `Variant(Needs<30, T>)` for anything else. On a connection with a lower level, such a request
+//! - `field: Since<31, T>`, if an older peer can do without the field.
+//! - `Variant(Needs<31, T>)` for anything else. On a connection with a lower level, such a request
 //!   fails with `NotSupported`, so keep a fallback.
 //! - A new [`Status`](crate::status::Status) or operation kind, paired with an older one that is
-//!   sent to peers below level 30. The enum's `newer()` lists these pairs.
+//!   sent to peers below level 31. The enum's `newer()` lists these pairs.
 //!
 //! At lower levels, an extended type encodes exactly as it did before.
 //!
@@ -125,7 +125,8 @@ impl Level {
     ///   until it is compacted, and `fallocate` may stop within a slot. Cached totals include a
     ///   summary of what the modes allow their owners. Mounts claim the mapped stores that they
     ///   hold, and other sessions wait for them.
-    pub const OWN: Level = Level(29);
+    /// - 30: the log records each mount's host, and which mounts may have lost changes.
+    pub const OWN: Level = Level(30);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.
     pub const fn new(number: u16) -> Level {

@@ -13,5 +13,6 @@ pub fn own_description(mount_point: Option<&Path>) -> ClientDescription {
         pid: std::process::id(),
         release: env!("CARGO_PKG_VERSION").to_string(),
         mount_point: mount_point.map(|path| path.display().to_string()),
+        ..ClientDescription::default()
     }
 }

@@ -30,6 +30,7 @@ mod readers;
 pub(crate) mod recorder;
 pub(crate) mod request_state;
 pub mod requests;
+mod risk_reports;
 mod routing;
 mod store_claims;
 pub(crate) mod stores;
@@ -48,6 +49,7 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
+use dfs_proto::wire::internal::mount_risks::Risk;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 use dfs_proto::wire::namespace::{AllocateMode, Query, WriteAt};
 
@@ -144,6 +146,8 @@ pub struct Fs {
     /// The argument of [`Fs::enable_jobs`], for later sessions.
     job_bytes_min: Option<usize>,
     environment: Environment,
+    /// See [`Fs::review_risk`].
+    risk_review_at: Time,
     max_replicas: Option<u8>,
     /// `None` if no other process can take over. Boxed, because every input moves it out and back.
     recorder: Option<Box<Recorder>>,
@@ -199,6 +203,7 @@ impl Fs {
             calls_to_retry: Vec::new(),
             job_bytes_min: None,
             environment,
+            risk_review_at: now,
             max_replicas: None,
             recorder: None,
             is_handing_over: false,
@@ -208,6 +213,7 @@ impl Fs {
     /// Tells this session's client, and those of later sessions, where they run.
     pub(crate) fn set_environment(&mut self, mut environment: Environment) {
         environment.rechecks_lookups = self.environment.rechecks_lookups;
+        environment.risk_report = self.environment.risk_report;
         set_environment(&mut self.core, environment.clone());
         self.environment = environment;
     }
@@ -283,6 +289,7 @@ impl Fs {
         {
             let old = self.shadow_pages.contents(ino, range.offset..range.end());
             state.reread = Some(Box::new(Reread { ino, context, request: request.clone(), old }));
+            self.report_risk(now, Risk::MappedStores);
         }
         // A write would make the kernel drop the pages.
         if let Request::Read { ino, range, paged: true, .. } = request
@@ -718,6 +725,9 @@ impl Fs {
                 && self.has_unshadowed(ino)
             {
                 self.shadow_pages.on_opened_with(ino, self.kernel_cache.cached_bytes(ino));
+                if self.shadow_pages.is_mappable(ino) {
+                    self.report_risk(now, Risk::MappedStores);
+                }
             }
         }
         let translator = &self.translator;

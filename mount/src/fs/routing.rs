@@ -60,6 +60,7 @@ impl Fs {
             while let Some(output) = self.kernel_cache.poll() {
                 has_work |= self.on_cache_output(now, output);
             }
+            self.review_risk(now);
             let mut is_session_lost = false;
             while let Some(output) = self.core.poll_output() {
                 has_work = true;

@@ -408,6 +408,7 @@ fn new_fs(
         revoke_after: extra.revoke_after,
         placement: extra.placement,
         description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
+        risk_report: Default::default(),
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
         .with_max_replicas(extra.max_replicas)

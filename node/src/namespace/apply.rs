@@ -13,6 +13,7 @@ use dfs_proto::wire::namespace::{Op, OpReply};
 use super::command::{Command, LogEntry};
 use super::ops::data::{CopyRange, Purpose, SlotVersion, WriteContext};
 use super::ops::directory::NewInode;
+use super::ops::session::Ending;
 use super::ops::suspension::SUSPENDED;
 use super::state::{DirName, Namespace};
 use super::tables::Outcome;
@@ -57,7 +58,11 @@ impl Namespace {
             Command::OpenSession { session, is_caching } => {
                 self.open_session(*session, *is_caching)
             }
-            Command::EndSession { session } => self.end_session(*session),
+            Command::EndSession { session } => self.end_session(*session, Ending::ByClient),
+            Command::AbortSession(Needs(session)) => self.end_session(*session, Ending::ByLeader),
+            Command::DescribeMount(Needs((session, process, report))) => {
+                self.describe_mount(*session, process, *report)
+            }
             Command::ExpireSession { session } => self.expire_session(*session),
             Command::EvictSession { session } => self.evict_session(*session),
             Command::Revoke(Needs((session, inos))) => self.revoke(*session, inos),

@@ -10,6 +10,7 @@ use dfs_proto::types::{
     UploadId,
 };
 use dfs_proto::wire::codec;
+use dfs_proto::wire::internal::mount_risks::{MountProcess, RiskReport};
 use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
 use dfs_proto::wire::message::HeldReplica;
@@ -187,6 +188,12 @@ pub enum Command {
     /// See `Request::SetReconnecting`.
     #[doc(hidden)]
     SetReconnecting(Needs<27, SessionId>),
+    /// Records what a mount has said about itself.
+    #[doc(hidden)]
+    DescribeMount(Needs<30, (SessionId, MountProcess, RiskReport)>),
+    /// Like `EndSession`, but its client has not asked for it, and may not have flushed.
+    #[doc(hidden)]
+    AbortSession(Needs<30, SessionId>),
 }
 
 impl Command {

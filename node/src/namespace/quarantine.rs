@@ -74,6 +74,8 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::ExpireSession { session } => vec![Session("expiring", *session)],
         Command::EvictSession { session } => vec![Evict(*session)],
         Command::EndSession { session } => vec![Session("ending", *session)],
+        Command::AbortSession(session) => vec![Session("ending", session.0)],
+        Command::DescribeMount(described) => vec![Session("describing", described.0.0)],
         Command::Revoke(revoke) => vec![Session("suspending", revoke.0.0)],
         Command::SetReconnecting(session) => vec![Session("configuring", session.0)],
         Command::SetRevokeDelay(set) => vec![Session("configuring", set.0.0)],

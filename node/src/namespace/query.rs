@@ -147,6 +147,7 @@ impl Namespace {
             | Query::SpaceIn(_)
             | Query::Sync(_)
             | Query::AwaitSilentWriters(_)
+            | Query::MountsAtRisk(_)
             | Query::TestLock { .. }
             | Query::LeaveLockQueue { .. } => Err(Status::NotSupported),
         }

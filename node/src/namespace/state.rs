@@ -23,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::access_updates::RecentUpdates;
 use super::capacity::Capacity;
 use super::command::{Command, Effect, Shutdown, SpaceLimits};
+use super::ops::mount_risks::MountRisks;
 use super::quarantine::Quarantine;
 use super::tables::{ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, NamedEntry, Store, Usage};
 use crate::dense_map::Pass;
@@ -95,6 +96,7 @@ pub(super) struct Header {
     pub(super) staged: Since<29, BTreeMap<InodeId, SessionId>>,
     /// The number of each store claim; see `ops/store_claims.rs`.
     pub(super) store_claims: Since<29, BTreeMap<(InodeId, SessionId), u64>>,
+    pub(super) mount_risks: Since<30, MountRisks>,
 }
 
 impl Header {

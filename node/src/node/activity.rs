@@ -201,9 +201,11 @@ fn operation_of_query(query: &Query) -> Operation {
         Query::Reclaim { .. } => Operation::Session,
         // Count `Sync` as `Other`, because its latency is mostly time spent waiting for other
         // clients to commit their writes.
-        Query::Sync(_) | Query::AwaitSilentWriters(_) | Query::SaveNow(_) | Query::Breakdown(_) => {
-            Operation::Other
-        }
+        Query::Sync(_)
+        | Query::AwaitSilentWriters(_)
+        | Query::MountsAtRisk(_)
+        | Query::SaveNow(_)
+        | Query::Breakdown(_) => Operation::Other,
     }
 }
 

@@ -879,13 +879,15 @@ impl Requests {
         }
     }
 
-    /// Sends this client's description once per term, because leaders do not replicate it.
+    /// Sends this client's description once per term, because the log has only a part of it.
     pub(crate) fn describe(&mut self, io: &mut Io) {
         if self.described < self.session.term
             && let Some(description) = &io.environment.description
         {
             self.described = self.session.term;
-            let request = Request::Describe(Needs(Box::new(description.sanitized())));
+            let mut description = Box::new(description.sanitized());
+            description.risk_report.0 = io.environment.risk_report;
+            let request = Request::Describe(Needs(description));
             self.send_request(io, request, Target::Leader, RequestPurpose::Describe);
         }
     }

@@ -318,6 +318,7 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::ChunkExtents(_)
         | Query::OwnerAccess(_)
         | Query::AwaitSilentWriters(_)
+        | Query::MountsAtRisk(_)
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),
@@ -523,6 +524,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
         | QueryReply::Sought { .. }
         | QueryReply::Origins(_)
         | QueryReply::OwnerAccess(_)
+        | QueryReply::MountsAtRisk(_)
         | QueryReply::QuotaPolicies(_)
         | QueryReply::SnapshotSizes(_)
         | QueryReply::Compared(_)

@@ -5,6 +5,7 @@ pub mod access_times;
 pub mod breakdown;
 pub mod journal;
 pub mod library;
+pub mod mount_risks;
 pub mod owner_access;
 pub mod patience;
 pub mod saves;

@@ -22,6 +22,7 @@ use crate::types::{
     Attributes, ByteRange, ChunkHash, Cookie, Delegation, InodeId, Name, NodeId, Term, Timestamp,
     UploadId,
 };
+use crate::wire::internal::mount_risks::MountAtRisk;
 use crate::wire::internal::owner_access::OwnerAccess;
 use crate::wire::internal::store_claims::StoreClaim;
 
@@ -706,6 +707,9 @@ pub enum Query {
     /// would ([`QueryReply::Done`]).
     #[doc(hidden)]
     AwaitSilentWriters(Needs<29, InodeId>),
+    /// Lists the mounts whose changes the cluster may lack. Recalls nothing.
+    #[doc(hidden)]
+    MountsAtRisk(Needs<30, ()>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -887,4 +891,6 @@ pub enum QueryReply {
     XattrSets(Needs<28, Vec<XattrSet>>),
     #[doc(hidden)]
     OwnerAccess(Needs<29, OwnerAccess>),
+    #[doc(hidden)]
+    MountsAtRisk(Needs<30, Vec<MountAtRisk>>),
 }

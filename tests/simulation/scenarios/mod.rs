@@ -12,6 +12,7 @@ mod keyless;
 mod library_sessions;
 pub mod locks;
 mod losses;
+mod mount_risks;
 mod names;
 mod page_cache;
 mod patience;

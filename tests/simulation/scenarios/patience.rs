@@ -38,7 +38,7 @@ struct Scene {
     silent_since: u64,
 }
 
-fn quiet_plan(seed: u64) -> Plan {
+pub(super) fn quiet_plan(seed: u64) -> Plan {
     let (nodes, drawn) = (vec![256 << 20; 3], Plan::basic(seed).without_faults());
     Plan {
         nodes,

@@ -28,6 +28,9 @@ impl Namespace {
     pub fn check_invariants(&self) {
         self.store.check_invariants();
         assert_eq!(self.capacity, self.header.capacity(), "the cached capacity matches the header");
+        for session in self.mount_risks().sessions() {
+            assert!(self.session(session).is_some(), "an ended session has a risk report");
+        }
         check(self);
     }
 }

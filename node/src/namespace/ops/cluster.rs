@@ -10,6 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, SessionId};
 use dfs_proto::wire::namespace::{OpReply, Space};
 
+use super::session::Ending;
 use crate::namespace::command::{Effect, Raise};
 use crate::namespace::state::Namespace;
 
@@ -58,7 +59,7 @@ impl Namespace {
         assert!(epoch > self.header.map.epoch, "epochs only grow");
         let sessions: Vec<SessionId> = self.sessions().map(|(session, _)| session).collect();
         for session in sessions {
-            self.end_session(session).expect("the session was just listed");
+            self.end_session(session, Ending::ByLeader).expect("the session was just listed");
         }
         let members: Vec<NodeId> = self.header.map.members.iter().map(|member| member.id).collect();
         members.into_iter().for_each(|member| self.drop_member(member));

@@ -21,6 +21,13 @@ use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Session, SessionState};
 
+/// Who has ended a session.
+#[derive(Clone, Copy)]
+pub(in crate::namespace) enum Ending {
+    ByClient,
+    ByLeader,
+}
+
 impl Namespace {
     pub(in crate::namespace) fn open_session(
         &mut self,
@@ -99,14 +106,20 @@ impl Namespace {
     pub(in crate::namespace) fn evict_session(&mut self, id: SessionId) -> Result<OpReply, Status> {
         match self.store.session(id) {
             Some(session) if session.state == SessionState::Open => Err(Status::Conflict),
-            _ => self.end_session(id),
+            _ => self.end_session(id, Ending::ByLeader),
         }
     }
 
     /// Ends a session permanently. Drops its outcomes, its delegations and a first batch of its
     /// locks.
-    pub(in crate::namespace) fn end_session(&mut self, id: SessionId) -> Result<OpReply, Status> {
+    pub(in crate::namespace) fn end_session(
+        &mut self,
+        id: SessionId,
+        ending: Ending,
+    ) -> Result<OpReply, Status> {
         self.store.session(id).ok_or(Status::SessionGone)?;
+        self.record_ending(id, ending);
+
         for number in self.store.outcomes_below(id, u64::MAX) {
             self.store.put_outcome(id, number, None);
         }
@@ -118,6 +131,7 @@ impl Namespace {
         self.header.reconnecting.0.remove(&id);
         self.store.put_session(id, None);
         self.drop_locks(id);
+
         if self.header.ended_sessions.len() >= limits::ENDED_IDS_MAX {
             self.header.ended_sessions.pop_front();
         }

@@ -55,6 +55,10 @@ impl Namespace {
             // As after the loss of a lock, the client must not write its stores any more.
             let had_claim = self.drop_store_claim(session, ino);
             let had_locks = had_locks || had_claim;
+
+            if is_writer || had_claim {
+                self.record_revoked_writes(session);
+            }
             if had_locks || is_writer || had_delegations {
                 self.return_delegation(session, ino)?;
                 let revocation = Revocation { index: self.applied(), had_locks };
@@ -75,6 +79,7 @@ impl Namespace {
             return Err(Status::Conflict);
         }
         self.clear_revocations(session);
+        self.record_resumption(session);
         Ok(OpReply::Done)
     }
 

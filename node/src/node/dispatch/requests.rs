@@ -316,8 +316,11 @@ impl Node {
                 let Some(leader) = &mut self.leading else {
                     return self.fail(reply_to, Status::NotLeader);
                 };
-                leader.roster.on_described(session, *description);
-                self.io.reply_done(reply_to);
+                let roster = &mut leader.roster;
+                match roster.on_described(&self.io, &mut self.metadata, session, *description) {
+                    Ok(()) => self.io.reply_done(reply_to),
+                    Err(status) => self.fail(reply_to, status),
+                }
             }
             Request::Sessions(Needs(ino)) => {
                 self.on_read(reply_to, Read::Sessions { session, ino })

@@ -28,6 +28,7 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SyncSt
 
 use super::IfDelegated;
 use super::clients::locks::LockQueues;
+use super::clients::mount_risks;
 use super::clients::open_files::OpenFiles;
 use super::cluster::absences::Absences;
 use super::coherence::admission_queue::{BlockedRead, PendingOp};
@@ -172,7 +173,9 @@ impl Admission {
             Decision::Propose => {
                 let Some(mut command) = queue.take_command(id) else { return };
                 if let Command::Request { op: Op::Fork(Needs(fork)), .. } = &mut command {
-                    fork.is_partial = queue.subtrees.is_partial(id);
+                    let skipped = queue.subtrees.skipped_sessions(id);
+                    fork.is_partial = !skipped.is_empty();
+                    self.caching.newly_skipped.extend(skipped);
                 }
                 self.withhold_write_delegation(io, &metadata.namespace, &mut command);
                 let queue = &mut self.caching.queue;
@@ -774,6 +777,8 @@ impl Admission {
                 let known = self.space_holders.request(io.now, namespace, *index);
                 Ok(known.map(Needs).map_or(QueryReply::Done, QueryReply::Breakdown))
             }
+            Query::MountsAtRisk(_) => mount_risks::list(io, namespace, &self.caching.leases)
+                .map(|mounts| QueryReply::MountsAtRisk(Needs(mounts))),
             Query::Sync(_) | Query::AwaitSilentWriters(_) => Ok(QueryReply::Done),
             Query::TestLock { ino, kind, key, range, mode } => {
                 let owner = LockOwner { kind: *kind, session, key: *key };

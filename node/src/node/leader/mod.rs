@@ -198,6 +198,7 @@ impl Leader {
         self.saves.advance(io, metadata, &storage.repair.report(), founding_savers);
         self.members.advance(io, metadata, storage, self.term);
         self.admission.absences.advance(io, metadata, &storage.repair);
+        self.saves.final_save.watch_skipped(io, &metadata.namespace, &mut self.admission.caching);
         self.departures.advance(io, metadata, &storage.repair, &mut self.saves);
         self.members.propose_voters(
             io,
@@ -473,6 +474,7 @@ impl Leader {
         let era = clients::sessions::renew(io, metadata, &mut self.admission.caching, renewal)
             .ok_or(Status::SessionGone)?;
         self.roster.on_renewed(io, link, renewal.session);
+        self.roster.log_description(io, metadata, renewal.session);
         if let Some(suspension) = metadata.namespace.suspension(renewal.session) {
             return clients::sessions::report_suspension(
                 io,
@@ -592,6 +594,10 @@ impl Leader {
             }
             Command::Trim { .. } | Command::Shutdown(_) | Command::SetSaves(_) => {
                 metadata.tasks.run_round_at(io.now)
+            }
+            // A newer description may have arrived meanwhile.
+            Command::DescribeMount(Needs((session, ..))) if result.is_ok() => {
+                self.roster.log_description(io, metadata, *session)
             }
             // This completes the recalls that waited for the revoked delegations.
             Command::Revoke(Needs((session, _))) if term == self.term && result.is_ok() => {

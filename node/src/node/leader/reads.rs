@@ -101,7 +101,11 @@ impl Read {
                 ..
             } => 5 + inos.len() as u32 / 2,
             Read::Query {
-                query: Query::Sync(_) | Query::Snapshots(_) | Query::AwaitSilentWriters(_),
+                query:
+                    Query::Sync(_)
+                    | Query::Snapshots(_)
+                    | Query::AwaitSilentWriters(_)
+                    | Query::MountsAtRisk(_),
                 ..
             }
             | Read::Fsck(_) => 500,

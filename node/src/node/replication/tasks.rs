@@ -43,6 +43,8 @@ pub(crate) enum LeaderTask {
     Revive(SessionId),
     /// Record which cached results and uploads the session no longer needs.
     Progress(SessionId),
+    /// Record what a session's mount has said about itself.
+    DescribeMount(SessionId),
     /// Free truncated data.
     Trim,
     /// Count open, unlinked files against their quotas.
@@ -72,6 +74,7 @@ impl LeaderTask {
             Command::Revoke(Needs((session, inos))) => Some(Self::Revoke(*session, *inos.first()?)),
             Command::OpenSession { session, .. } => Some(Self::Revive(*session)),
             Command::Progress { session, .. } => Some(Self::Progress(*session)),
+            Command::DescribeMount(Needs((session, ..))) => Some(Self::DescribeMount(*session)),
             Command::Trim { .. } => Some(Self::Trim),
             Command::ChargeOrphans(_) => Some(Self::ChargeOrphans),
             Command::DropLocks { session } => Some(Self::DropLocks(*session)),

@@ -621,6 +621,7 @@ impl Journal {
                 | Query::LeaveLockQueue { .. }
                 | Query::SaveNow(_)
                 | Query::Breakdown(_)
+                | Query::MountsAtRisk(_)
                 | Query::XattrSets(_)
                 | Query::Layouts { .. } => None,
             },

@@ -2,12 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::mount_risks::RiskReport;
 use crate::level::{Level, Since};
 use crate::limits::{ACTIVITY_HOST_BYTES_MAX, BUSY_PATH_BYTES_MAX};
 use crate::posix::locks::{LockKind, LockMode, LockRange};
 use crate::types::InodeId;
 
-/// What a client says about itself. It is only displayed, and nothing verifies it.
+/// What a client says about itself. Nothing verifies it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientDescription {
     pub host_name: String,
@@ -15,6 +16,7 @@ pub struct ClientDescription {
     pub pid: u32,
     pub release: String,
     pub mount_point: Option<String>,
+    pub risk_report: Since<30, RiskReport>,
 }
 
 impl ClientDescription {
@@ -31,6 +33,7 @@ impl ClientDescription {
             pid: self.pid,
             release: clip(&self.release, ACTIVITY_HOST_BYTES_MAX),
             mount_point: self.mount_point.as_ref().map(|path| clip(path, BUSY_PATH_BYTES_MAX)),
+            risk_report: self.risk_report,
         }
     }
 }
@@ -95,7 +98,13 @@ mod tests {
     fn description(text: &str) -> ClientDescription {
         let text = text.to_string();
         let (host_name, program, release) = (text.clone(), text.clone(), text.clone());
-        ClientDescription { host_name, program, pid: 1, release, mount_point: Some(text) }
+        ClientDescription {
+            host_name,
+            program,
+            release,
+            mount_point: Some(text),
+            ..Default::default()
+        }
     }
 
     #[test]

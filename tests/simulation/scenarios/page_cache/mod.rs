@@ -6,7 +6,7 @@ mod bystanders;
 mod exits;
 mod full;
 mod history;
-mod jobs;
+pub mod jobs;
 mod parallel_writes;
 mod pauses;
 mod processes;

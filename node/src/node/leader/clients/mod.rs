@@ -5,6 +5,7 @@ pub(crate) mod evictions;
 pub(crate) mod grants;
 pub(crate) mod hot_directories;
 pub(crate) mod locks;
+pub(crate) mod mount_risks;
 pub(crate) mod open_files;
 pub(crate) mod refusals;
 pub(crate) mod roster;

@@ -1,22 +1,27 @@
 //! Records who is behind each session, and lists sessions with their locks for operators.
 //!
-//! Nothing here is replicated. A new leader learns it again from each client's first renewal, so it
-//! knows little about a client that has been unreachable since before the election.
+//! The log has only a mount's host, process and risk report. A new leader learns the rest again from
+//! each client's first renewal, so it knows little about a client that has been unreachable since
+//! before the election.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
+use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
+use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountProcess};
 use dfs_proto::wire::internal::patience::AwaitedClient;
 use dfs_proto::wire::internal::sessions::{
     ClientDescription, ClientOrigin, HeldLock, RemovedFiles, SessionReport,
 };
 
-use crate::namespace::{Namespace, SessionState};
+use crate::namespace::{Command, Namespace, SessionState};
 use crate::node::io::Io;
 use crate::node::leader::coherence::leases::Leases;
+use crate::node::replication::store::MetadataStore;
+use crate::node::replication::tasks::LeaderTask;
 
 /// Mounts of earlier releases can overwrite synced data with stale pages.
 const SAFE_MOUNTS_SINCE: Level = Level::new(25);
@@ -42,10 +47,39 @@ impl Roster {
         origin.level = io.level_of(link);
     }
 
-    /// Clients send their description after a renewal, so an unknown session has ended.
-    pub fn on_described(&mut self, session: SessionId, description: ClientDescription) {
-        if let Some(origin) = self.origins.get_mut(&session) {
+    /// Errors: `Conflict` if the description has overtaken the session's first renewal at this
+    /// leader. The client repeats it after the next one.
+    pub fn on_described(
+        &mut self,
+        io: &Io,
+        metadata: &mut MetadataStore,
+        session: SessionId,
+        description: ClientDescription,
+    ) -> Result<(), Status> {
+        let origin = self.origins.get_mut(&session).ok_or(Status::Conflict)?;
+
+        let revision = |it: &ClientDescription| it.risk_report.0.revision;
+        if origin.description.as_ref().map(revision) <= Some(revision(&description)) {
             origin.description = Some(description);
+        }
+        self.log_description(io, metadata, session);
+        Ok(())
+    }
+
+    /// Brings the log's record of a mount up to date with its description.
+    pub fn log_description(&self, io: &Io, metadata: &mut MetadataStore, session: SessionId) {
+        let origin = self.origins.get(&session);
+        let Some(description) = origin.and_then(|it| it.description.as_ref()) else { return };
+        let (namespace, report) = (&metadata.namespace, description.risk_report.0);
+
+        if namespace.level() >= MOUNT_RISKS_SINCE
+            && namespace.session(session).is_some_and(|record| record.is_caching)
+            && namespace.mount_risks().is_new(session, report)
+        {
+            let host_name = description.host_name.clone();
+            let process = MountProcess { host_name, pid: description.pid };
+            let command = Command::DescribeMount(Needs((session, process, report)));
+            metadata.propose_task(io, LeaderTask::DescribeMount(session), command);
         }
     }
 

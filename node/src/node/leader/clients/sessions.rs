@@ -104,7 +104,8 @@ pub fn report_suspension(
     {
         return Ok(Response::Suspended(Needs(suspension)));
     }
-    metadata.propose_task(io, LeaderTask::Evict(session), Command::EndSession { session });
+    let command = metadata.namespace.abort_command(session);
+    metadata.propose_task(io, LeaderTask::Evict(session), command);
     Err(SUSPENDED)
 }
 
@@ -121,7 +122,7 @@ pub fn expire(
         let silence = caching.leases.silence(io.now, session);
         match record.state {
             _ if silence > LEASE_EXPIRES_AFTER && caching.leases.is_canceled(session) => {
-                tasks.push((LeaderTask::Evict(session), Command::EndSession { session }))
+                tasks.push((LeaderTask::Evict(session), metadata.namespace.abort_command(session)))
             }
             SessionState::Open if silence > LEASE_EXPIRES_AFTER => {
                 tasks.push((LeaderTask::Expire(session), Command::ExpireSession { session }))

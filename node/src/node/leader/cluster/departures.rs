@@ -286,14 +286,15 @@ impl Departures {
         let may_miss_flush = step == ShutdownStep::Released
             && !namespace.saves().savers.is_empty()
             && metadata.waiting() > 0;
-        if !saves.may_take(io, namespace, step) || may_miss_flush {
+        let was_requested = namespace.shutdown().is_some_and(|begun| begun.is_requested);
+        let shutdown = Shutdown { step, is_requested: is_requested || was_requested };
+        if !saves.may_take(io, namespace, shutdown) || may_miss_flush {
             // The command fails in that case, and must not take effect later.
             if saves.blocks_shutdown(namespace) {
                 self.shutdown_requested_until = io.now;
             }
             return;
         }
-        let shutdown = Shutdown { step, is_requested };
         tracing::info!(?step, "shutting the cluster down");
         if !is_logged || self.propose(io, metadata, Command::Shutdown(Needs(shutdown))) {
             self.shutdown = Some(shutdown);

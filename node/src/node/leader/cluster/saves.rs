@@ -22,7 +22,7 @@ use dfs_proto::wire::internal::saves::{
 use dfs_proto::wire::message::{RepairReport, Request};
 
 use super::final_save::FinalSave;
-use crate::namespace::{Command, Namespace, Raise, ShutdownStep};
+use crate::namespace::{Command, Namespace, Raise, Shutdown, ShutdownStep};
 use crate::node::io::{Io, Purpose};
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
@@ -373,10 +373,10 @@ impl Saves {
         saves.is_none_or(|saves| self.final_save.may_release(namespace, &saves, node))
     }
 
-    pub fn may_take(&mut self, io: &Io, namespace: &Namespace, step: ShutdownStep) -> bool {
+    pub fn may_take(&mut self, io: &Io, namespace: &Namespace, next: Shutdown) -> bool {
         let saves = self.status(namespace);
-        saves.is_none_or(|saves| self.final_save.may_take(io.now, namespace, &saves, step))
-            && (step == ShutdownStep::Closed || !self.awaits_copy(namespace))
+        saves.is_none_or(|saves| self.final_save.may_take(io.now, namespace, &saves, next))
+            && (next.step == ShutdownStep::Closed || !self.awaits_copy(namespace))
     }
 
     /// Whether a working standby has yet to copy the final save.
@@ -393,7 +393,7 @@ impl Saves {
 
     /// Whether a shutdown would have to wait for someone to fix the saves.
     pub fn blocks_shutdown(&self, namespace: &Namespace) -> bool {
-        self.status(namespace).is_some_and(|saves| self.final_save.obstacle(&saves).is_some())
+        self.status(namespace).is_some_and(|saves| self.final_save.blocks_shutdown(&saves))
     }
 
     /// The status, if the cluster has a saver. Other nodes than the leader use `Saves::default()`.

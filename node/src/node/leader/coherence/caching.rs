@@ -52,6 +52,8 @@ pub struct Caching {
     pub queue: AdmissionQueue,
     pub(crate) reaping: Reaping,
     pub(crate) releases: Releases,
+    /// The silent sessions that forks and snapshots have skipped since the last round of tasks.
+    pub(crate) newly_skipped: BTreeSet<SessionId>,
     /// Whether all entries of earlier terms have been applied.
     pub is_log_applied: bool,
     /// Sessions that switched links in this event loop iteration.
@@ -72,6 +74,7 @@ impl Caching {
             queue: AdmissionQueue::default(),
             reaping: Reaping::default(),
             releases: Releases::default(),
+            newly_skipped: BTreeSet::new(),
             is_log_applied: false,
             relinked: BTreeSet::new(),
         };

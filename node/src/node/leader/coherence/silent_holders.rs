@@ -56,6 +56,11 @@ impl Leases {
         self.silence(io.now, session).max(logged.unwrap_or_default())
     }
 
+    /// How much longer others wait for a silent session.
+    pub fn grace_left(&self, io: &Io, namespace: &Namespace, session: SessionId) -> Duration {
+        grace_period(io, namespace, session).saturating_sub(self.total_silence(io, session))
+    }
+
     /// Whether the session's lease and its grace period are over.
     pub fn may_revoke(&self, io: &Io, namespace: &Namespace, session: SessionId) -> bool {
         self.is_expired(io.now, session)
@@ -113,7 +118,8 @@ impl Leases {
         self.record_wait(io.now, holder, left);
     }
 
-    fn record_wait(&mut self, now: Time, holder: SessionId, left: Duration) {
+    /// Has `dfs status` show the wait, for as long as this call is repeated.
+    pub fn record_wait(&mut self, now: Time, holder: SessionId, left: Duration) {
         let earlier = self.waits.insert(holder, Wait { last_request: now, until: now + left });
         if earlier.is_none_or(|wait| now.since(wait.last_request) > RETRY_GAP) {
             let seconds_left = left.as_secs();

@@ -344,9 +344,11 @@ impl SubtreeOps {
         self.pending.contains_key(&id)
     }
 
-    /// Whether the fork lacks the unflushed changes of an expired session.
-    pub fn is_partial(&self, id: OpId) -> bool {
-        self.pending.get(&id).is_some_and(|it| !it.silent.is_empty() || !it.claims.is_empty())
+    /// The expired sessions whose unflushed changes the fork lacks.
+    pub fn skipped_sessions(&self, id: OpId) -> Vec<SessionId> {
+        let Some(pending) = self.pending.get(&id) else { return Vec::new() };
+        let claimants = pending.claims.keys().map(|(_, session)| session);
+        pending.silent.iter().chain(claimants).copied().collect()
     }
 
     /// Injected bug: skips the repeated scans.
