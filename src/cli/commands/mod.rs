@@ -22,6 +22,7 @@ mod keyless;
 pub(crate) mod locate;
 pub(crate) mod ls;
 pub(crate) mod mkdir;
+mod mount_risks;
 mod mount_states;
 pub(crate) mod mv;
 pub(crate) mod operands;

@@ -17,10 +17,12 @@ use dfs_proto::wire::message::StatusReport;
 use dfs_runtime::internal::may_be_running;
 use dfs_runtime::timeout::Timeout;
 
+use super::mount_risks::{self, SilentMounts};
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::interrupt;
 use crate::output::format::size_text;
+use crate::output::warn;
 use crate::prompt::confirm;
 use crate::store::{self, Store};
 
@@ -44,25 +46,52 @@ pub fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(
     if !yes && !confirm(&format!("This shuts down {summary}. {effect}."))? {
         return Err(Failure::new("nothing was shut down"));
     }
+
+    if has_saver && !no_save {
+        warn_of_silent_mounts(store);
+    }
     store.shutdown(call).map_err(|status| explain(store, status))?;
     report.map_or(Ok(()), |report| await_exit(&report, global))?;
+
     // The shutdown succeeded even if stderr is closed.
     let _ = writeln!(io::stderr(), "dfs: shut down {summary}");
     Ok(())
+}
+
+/// Explains in advance why the leader waits, or stops with a partial save.
+fn warn_of_silent_mounts(store: &Store) {
+    let mounts = mount_risks::list_after_sync(store.client()).unwrap_or_default();
+    let Some(SilentMounts { names, seconds_left }) = SilentMounts::among(&mounts) else { return };
+
+    let condition = match seconds_left {
+        0 => String::new(),
+        _ => format!(" unless it returns within {seconds_left} s"),
+    };
+    warn(format!("the mount on {names} does not respond, so the save is partial{condition}"));
 }
 
 fn explain(store: &Store, status: Status) -> Failure {
     if status != Status::Unsaved {
         return Failure::status("shutdown", status);
     }
+
     let problems = store.report().map_or(Vec::new(), |report| health::problems(&report, None));
     let cause =
         problems.iter().find(|it| matches!(it.code, Code::SaveFailed | Code::RestoreFailed));
+    let silent = SilentMounts::among(&mount_risks::list(store.client()).unwrap_or_default());
+    let cause = match (cause, silent) {
+        (Some(problem), _) => problem.text.clone(),
+        (None, Some(SilentMounts { names, .. })) => format!(
+            "the mount on {names} may have unsynced changes, and must return or be removed with \
+             `dfs evict`"
+        ),
+        (None, None) => status.text().to_string(),
+    };
+
     Failure::new(format!(
-        "the cluster keeps running, because {}. Fix that and try again, or add --no-save to \
+        "the cluster keeps running, because {cause}. Fix that and try again, or add --no-save to \
          discard the changes since the last save. If writes already fail, the cluster stops by \
-         itself once it has saved",
-        cause.map_or(status.text(), |problem| &problem.text)
+         itself once it has saved"
     ))
 }
 

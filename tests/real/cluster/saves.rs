@@ -4,6 +4,7 @@
 mod random_tree;
 mod seeded;
 mod sharing;
+mod silent_mounts;
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;

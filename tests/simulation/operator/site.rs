@@ -24,6 +24,8 @@ const TICK: u64 = 100 * MILLISECOND;
 pub const MACHINES_MAX: usize = 12;
 /// The operator's workstation.
 const CONSOLE: Host = 1000;
+/// A machine with a mount and no node.
+const WORKER: Host = 1001;
 
 pub struct Site {
     pub world: World,
@@ -35,6 +37,8 @@ pub struct Site {
     pub files_left: u64,
     /// When each machine's link goes down, and for how long.
     pub planned_outages: Vec<Outage>,
+    /// A paused process, and when it continues.
+    pub planned_resumption: Option<(Pid, u64)>,
     outages: Vec<Outage>,
     writers: Vec<Writer>,
     /// The reply to the console's call.
@@ -72,6 +76,7 @@ impl Site {
             savers: Savers::default(),
             files_left: 0,
             planned_outages: Vec::new(),
+            planned_resumption: None,
             outages: Vec::new(),
             writers: Vec::new(),
             reply: None,
@@ -182,6 +187,9 @@ impl Site {
                 });
             }
         }
+        if let Some((pid, _)) = self.planned_resumption.take_if(|(_, at)| *at <= now) {
+            self.world.resume(pid);
+        }
         let due: Vec<_> =
             self.planned_outages.extract_if(.., |outage| outage.from <= now).collect();
         for outage in due {
@@ -226,7 +234,7 @@ impl Site {
     }
 
     fn on_reply(&mut self, client: Pid, result: Result<Reply, Status>) {
-        if self.world.pid_on(CONSOLE) == Some(client) {
+        if [CONSOLE, WORKER].map(|host| self.world.pid_on(host)).contains(&Some(client)) {
             self.reply = Some(result);
         } else if let Some(writer) = self.writers.iter_mut().find(|writer| writer.pid == client) {
             if let Err(status) = &result {
@@ -311,7 +319,20 @@ impl Site {
     /// Makes a call from the console.
     pub fn call(&mut self, call: Call) -> Result<Reply, Status> {
         let console = self.world.pid_on(CONSOLE).expect("the console is open");
-        self.world.submit(console, 0, call);
+        self.call_from(console, call)
+    }
+
+    /// Starts a client that buffers its writes, for [`Self::call_from`].
+    pub fn start_worker(&mut self) -> Pid {
+        let before = (self.world.caches, self.world.writeback);
+        (self.world.caches, self.world.writeback) = (true, true);
+        let worker = self.world.start_client(WORKER, self.addresses());
+        (self.world.caches, self.world.writeback) = before;
+        worker
+    }
+
+    pub fn call_from(&mut self, client: Pid, call: Call) -> Result<Reply, Status> {
+        self.world.submit(client, 0, call);
         let until = self.world.now + TICK;
         while self.step(until) {}
         self.expect("a reply", |site| site.reply.is_some());

@@ -476,6 +476,9 @@ pub struct Manifest {
     /// Why this is not a complete point-in-time copy, as a phrase that follows "save NAME".
     #[serde(default, skip_serializing_if = "is_default", deserialize_with = "read_flaw")]
     pub flaw: Option<String>,
+    /// Whether it lacks the unsynced changes of a silent mount. Releases up to 0.6.0 did not record it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub partial: bool,
     /// In a complete save of the root, the states of this and earlier clusters that it includes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub includes: Vec<Version>,
@@ -509,6 +512,16 @@ pub enum Quality {
 }
 
 impl Manifest {
+    /// What a restore will not bring back, as a phrase that follows "save NAME".
+    pub fn restore_warning(&self) -> Option<String> {
+        let partial = "is partial: it lacks the unsynced changes of a mount that did not respond";
+        match &self.flaw {
+            Some(flaw) if self.partial => Some(format!("{flaw}; it {partial}")),
+            None if self.partial => Some(partial.into()),
+            flaw => flaw.clone(),
+        }
+    }
+
     pub fn new(time: String, cluster: String, path: &[u8], mut top: Entry) -> Self {
         let (path, path64) = encode(if path.is_empty() { b"/" } else { path });
         (top.name, top.name64) = (None, None);

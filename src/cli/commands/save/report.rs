@@ -7,6 +7,9 @@ use crate::failure::short_list;
 use crate::names::shown;
 use crate::output::format::{files_text, size_text};
 
+/// The line of [`Saved::text`] that marks a partial save.
+pub const PARTIAL_LINE: &str = "missing: unflushed changes of an unreachable mount";
+
 /// The result of `dfs save`.
 #[derive(Default)]
 pub struct Saved {
@@ -76,8 +79,7 @@ impl Saved {
         let head = format!("saved {files} as {name}, and wrote {new}\n");
         let torn = self.torn.iter().map(|file| format!("written meanwhile: {}\n", shown(file)));
         let unreadable = self.unreadable.iter().map(|file| format!("left out: {}\n", shown(file)));
-        let why = "missing: unflushed changes of an unreachable mount\n";
-        let partial = self.is_partial.then(|| why.to_string());
+        let partial = self.is_partial.then(|| format!("{PARTIAL_LINE}\n"));
         let changed = self
             .snapshot_error
             .map(|why| format!("saved while it was in use, without a snapshot: {why}\n"));
@@ -98,7 +100,7 @@ impl Saved {
             "bytes_written": self.bytes_written,
             "written_meanwhile": self.torn,
             "left_out": self.unreadable,
-            "complete": self.unreadable.is_empty(),
+            "complete": self.unreadable.is_empty() && !self.is_partial,
             "instant": self.snapshot_error.is_none(),
             "warning": self.warning(),
         })

@@ -106,7 +106,7 @@ pub fn run(store: &Store, path: Option<&TreePath>, options: &Options) -> Result<
     let cluster = store.map()?.cluster.to_string();
     let (name, save, mut notes) = choose_save(&repository, &cluster, path, options)?;
     notes.extend(
-        save.flaw.iter().map(|flaw| Failure::new(format!("save {name} {flaw}")).to_string()),
+        save.restore_warning().map(|it| Failure::new(format!("save {name} {it}")).to_string()),
     );
     let restored = restore(store, path, options, &repository, name, &save, &mut notes)?;
     // Print these only on success, because a failing command prints exactly one line.

@@ -114,6 +114,7 @@ impl Cluster {
         if save.quality() < Quality::Complete {
             newest.id.series = order.cluster;
         }
+        newest.notes.warning = save.restore_warning();
         RestorePlan::Restore { newest, is_closed }
     }
 
@@ -218,6 +219,7 @@ impl Cluster {
         save.series = series.map(|series| series.to_string());
         save.lineage = self.report.recovery.lineage.iter().map(ToString::to_string).collect();
         save.flaw = saved.flaw();
+        save.partial = saved.is_partial;
         save.left_out = (saved.unreadable.len() + saved.outdated.len()) as u64;
         save.original = save.copy.then(|| self.saved_version());
         if series.is_some() {
