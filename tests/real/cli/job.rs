@@ -3,6 +3,8 @@
 //! Each host is a set of Linux namespaces with a real sshd and its own network, processes, mounts
 //! and `/tmp`. Killing its init process simulates a power failure.
 
+mod results;
+
 use std::fs;
 use std::io::Write;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -197,6 +199,7 @@ fn up_shares_directory_and_down_cleans_up() {
     assert!(refused.contains("b: /tmp/x/job is already up"), "{refused}");
 
     // `dfs down` cleans up a dead mount whose attributes are still cached, and is idempotent.
+    hosts.ok(0, "dfs sync");
     hosts.ok(1, "bash -c 'stat /tmp/x/job >/dev/null; pkill -9 -x dfs-mount; dfs down'");
     hosts.assert_nothing_left();
     hosts.ok(1, "dfs down");
@@ -372,8 +375,9 @@ fn run_fails_if_any_host_has_lost_changes() {
         if sync /tmp/job || touch /tmp/job/_SUCCESS; then exit 9; fi
         touch /tmp/job/_SUCCESS
         sync /tmp/job"#;
+    let kill = "mkdir /tmp/job/out; echo result >/tmp/job/out/result; kill -9 $mount";
 
-    for (fault, reason) in [(pause, "has lost changes"), ("kill -9 $mount", "process has died")] {
+    for (fault, reason) in [(pause, "has lost changes"), (kill, "process has died")] {
         let script = format!("mount=$(pgrep -x dfs-mount)\n{fault}\n");
         hosts.temp.file("fault", script.as_bytes());
         let command = format!("ssh b bash -e <{}/fault", hosts.temp.path().display());
@@ -500,7 +504,7 @@ fn failed_hosts_are_reported() {
     assert!(stderr.contains("c: ssh cannot log in without a password"), "{stderr}");
     assert!(stderr.contains("z: ") && stderr.contains("3 hosts share /tmp/job"), "{stderr}");
     // A host crashes. Its data survives, and `dfs down` reports the host.
-    hosts.ok(3, "echo kept >/tmp/job/file && sync /tmp/job/file");
+    hosts.ok(3, "echo kept >/tmp/job/file && sync /tmp/job/file && mkdir /tmp/job/unfinished");
     Command::new("kill").args(["-9", &hosts.pid(3)]).status().expect("kill runs");
     assert_eq!(hosts.ok(1, "cat /tmp/job/file"), "kept");
     let stderr = hosts.fails(1, "dfs down", 1);

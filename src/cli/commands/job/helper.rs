@@ -30,10 +30,10 @@ use nix::unistd::{getegid, geteuid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::network;
-use super::protocol::{Greeting, IDLE_TIMEOUT, Job, Reply, Request};
+use super::protocol::{Greeting, IDLE_TIMEOUT, Job, MountEnd, Reply, Request};
 use super::scheduler;
 use super::state_dir::{self, Record, StateDir};
-use crate::commands::unmount;
+use crate::commands::{mount_risks, unmount};
 use crate::failure::{Failure, error_text};
 use crate::host::identity;
 use crate::host::mount_requirements;
@@ -130,6 +130,7 @@ fn greeting(state_dir: &StateDir) -> Greeting {
         name,
         address: network::ssh_address(),
         has_record: state_dir.record().is_some(),
+        is_running: state_dir.is_in_use(),
     }
 }
 
@@ -180,7 +181,8 @@ impl Helper {
                 }
             }
             Request::Keep { nodes } => {
-                self.state_dir.record_nodes(nodes).map_err(|error| error_text(&error))?;
+                let recorded = self.state_dir.update_record(|record| record.nodes = nodes);
+                recorded.map_err(|error| error_text(&error))?;
                 self.on_exit = OnExit::KeepRunning;
             }
             Request::Unmount { directory } => {
@@ -189,8 +191,13 @@ impl Helper {
                 // fails.
                 self.on_exit = OnExit::TearDown;
                 self.state_dir.lock_exclusive()?;
-                return self.finish_mount();
+                return self.finish_mount().map(Reply::Unmounted);
             }
+            Request::Audit => {
+                let mounts = mount_risks::list_after_sync(&self.connect()?);
+                return mounts.map(Reply::AtRisk).map_err(|status| status.to_string());
+            }
+            Request::Shutdown => self.connect()?.shutdown().map_err(|error| error.to_string())?,
         }
         Ok(Reply::Done)
     }
@@ -230,6 +237,7 @@ impl Helper {
             host_id: state_dir::host_id(),
             nodes: Vec::new(),
             secret_file: self.state_dir.secret(),
+            is_unmounted: false,
         };
         let written = self.state_dir.write(&record, secret);
         written.map_err(|error| {
@@ -315,6 +323,10 @@ impl Helper {
         }
     }
 
+    fn connect(&self) -> Result<Client, String> {
+        self.state_dir.record().ok_or("the job's state directory is missing")?.connect()
+    }
+
     fn own_root(&self, nodes: &[Address]) -> Result<(), String> {
         let secret = Some(SecretFile::open(&self.state_dir.secret())?);
         let (uid, gid) = (Some(geteuid().as_raw()), Some(getegid().as_raw()));
@@ -357,25 +369,24 @@ impl Helper {
     }
 
     /// Unmounts at the end of the job, and finds out whether all changes have reached the cluster.
-    fn finish_mount(&self) -> Result<Reply, String> {
+    fn finish_mount(&self) -> Result<MountEnd, String> {
+        let with_record = |pid| Some((pid, unmount::open_record(pid, LOSS_RECORD)?));
         let processes = self.state_dir.mount_processes();
-        let records = Vec::from_iter(
-            processes.iter().filter_map(|pid| unmount::open_record(*pid, LOSS_RECORD)),
-        );
-        let has_died =
-            processes.is_empty() && self.mount_point().is_some_and(|point| is_mounted(&point));
+        let (pids, losses): (Vec<_>, Vec<_>) =
+            processes.iter().copied().filter_map(with_record).unzip();
+        let was_mounted = self.mount_point().is_some_and(|point| is_mounted(&point));
 
         self.unmount(FLUSH_TIMEOUT)?;
 
-        let is_empty = |record: &File| record.metadata().is_ok_and(|found| found.len() == 0);
-        let reason = if has_died {
-            "the mount process has died, so its last changes may be lost"
-        } else if !records.iter().all(is_empty) {
-            "the mount has lost changes that were not synced"
-        } else {
-            return Ok(Reply::Done);
-        };
-        Ok(Reply::LostChanges(reason.into()))
+        let is_empty = |file: &File| file.metadata().is_ok_and(|found| found.len() == 0);
+        Ok(match self.state_dir.record() {
+            _ if !losses.iter().all(is_empty) => MountEnd::LostChanges,
+            _ if !processes.is_empty() => MountEnd::Flushed { pids },
+            Some(record) if record.is_unmounted => MountEnd::NotMounted,
+            _ if was_mounted => MountEnd::Died,
+            Some(record) if record.host_id == state_dir::host_id() => MountEnd::NotMounted,
+            _ => MountEnd::Missing,
+        })
     }
 
     /// Flushes and unmounts. Also detaches a mount whose process was killed.
@@ -409,6 +420,7 @@ impl Helper {
         }
         if let Some(point) = self.stopped_mount.as_ref().filter(|point| is_mounted(point)) {
             // Keep the state directory only if it has a record for the next attempt.
+            let _ = self.state_dir.update_record(|record| record.is_unmounted = true);
             if self.state_dir.record().is_none() {
                 self.state_dir.remove()?;
             }

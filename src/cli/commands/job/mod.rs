@@ -22,4 +22,6 @@ mod scheduler;
 mod session;
 mod ssh;
 mod state_dir;
+mod stop;
 pub mod up;
+mod verdict;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dfs_proto::types::Address;
+use dfs_proto::wire::internal::mount_risks::MountAtRisk;
 use serde::{Deserialize, Serialize};
 
 use super::hosts::Host;
@@ -25,6 +26,9 @@ pub struct Job {
     pub hosts: Vec<Host>,
     #[serde(flatten)]
     pub ssh: Ssh,
+    /// `--no-mount`. False in records of older releases.
+    #[serde(default)]
+    pub no_mount: bool,
 }
 
 /// A request to the helper. At EOF, the helper undoes all its work unless it has received `Keep`.
@@ -70,6 +74,10 @@ pub enum Request {
     Keep { nodes: Vec<Address> },
     /// Flush and unmount. The rest of the teardown follows at EOF.
     Unmount { directory: PathBuf },
+    /// Ask the cluster which mounts may have changes that it lacks.
+    Audit,
+    /// Have the cluster stop all nodes and mounts that it can reach.
+    Shutdown,
 }
 
 /// A message from the helper.
@@ -82,13 +90,30 @@ pub enum Reply {
     Lends(Address),
     /// The cluster is mounted. Holds the warnings about the options.
     Mounted(Vec<String>),
-    /// The mount has ended, but some of its changes may be missing, for this reason.
-    LostChanges(String),
+    Unmounted(MountEnd),
+    AtRisk(Vec<MountAtRisk>),
     Failed(String),
     /// Final message: cleanup succeeded.
     Gone,
     /// Final message: cleanup failed for this reason.
     Left(String),
+}
+
+/// What has become of a host's mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MountEnd {
+    /// These processes have committed every change that they ever acknowledged.
+    Flushed {
+        pids: Vec<u32>,
+    },
+    LostChanges,
+    /// It was unmounted earlier, or the job never had one here.
+    NotMounted,
+    Died,
+    /// The host has no record of the job from its current boot.
+    Missing,
+    /// The host has not answered, or has failed to unmount.
+    Unknown,
 }
 
 /// Identifies the helper's machine.
@@ -102,4 +127,6 @@ pub struct Greeting {
     pub address: Option<IpAddr>,
     /// Whether the machine has a record of the job.
     pub has_record: bool,
+    /// Whether it runs a node or a mount of the job.
+    pub is_running: bool,
 }

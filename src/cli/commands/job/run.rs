@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, ExitStatus};
 
 use super::parallel::print_status;
-use super::{down, environment, oom, save, up};
+use super::{environment, oom, save, stop, up};
 use crate::args::job::Run;
 use crate::failure::{Failure, error_text};
 use crate::interrupt;
@@ -31,27 +31,21 @@ pub fn run(options: &Run) -> Result<(), Failure> {
         save::run(&job.directory, target)?;
     }
 
-    let failed = |failure| down::Stopped {
-        incomplete_hosts: vec!["any host".into()],
-        cleanup: Err(failure),
-    };
-    let stopped = down::stop_started_job(&job).unwrap_or_else(failed);
-    // A cleanup failure does not change the exit code.
-    if let Err(failure) = stopped.cleanup {
+    let verdict = stop::stop_started_job(&job).and_then(|stopped| {
+        // A cleanup failure does not change the exit code.
+        if let Err(failure) = stopped.cleanup {
+            print_status("dfs", &failure.to_string());
+        }
+        stopped.verdict
+    });
+
+    if code == 0 {
+        return verdict.map_err(|why| Failure::new(format!("the command succeeded, but {why}")));
+    }
+    if let Err(failure) = verdict {
         print_status("dfs", &failure.to_string());
     }
-
-    if code != 0 {
-        return Err(Failure::Reported(code));
-    }
-    // Only mounts buffer changes.
-    if options.up.start.no_mount || stopped.incomplete_hosts.is_empty() {
-        return Ok(());
-    }
-    Err(Failure::new(format!(
-        "the command succeeded, but changes made on {} may be lost; check its results",
-        stopped.incomplete_hosts.join(", ")
-    )))
+    Err(Failure::Reported(code))
 }
 
 /// Runs the command, forwarding signals to it.

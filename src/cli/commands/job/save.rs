@@ -3,12 +3,22 @@
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use dfs_runtime::timeout::Timeout;
 
 use super::parallel::print_status;
 use super::state_dir::{self, Record};
+use crate::commands::mount_risks::{self, SilentMounts};
+use crate::commands::save::report::PARTIAL_LINE;
 use crate::commands::save::repository::Repository;
 use crate::failure::{Failure, error_text};
 use crate::host::mounts::{leads_into_cluster, real_path};
+use crate::interrupt;
+
+/// How many saves may turn out partial, while mounts come and go.
+const ATTEMPTS_MAX: u32 = 4;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Makes sure that a job that will be mounted at `point` can be saved into `target`.
 pub fn prepare(target: &Path, point: Option<&Path>) -> Result<(), Failure> {
@@ -30,14 +40,44 @@ pub fn run(directory: &Path, target: &Path) -> Result<(), Failure> {
              run this on one of the job's hosts, or use `dfs save` first"
         )));
     };
-    let summary = save(&record, target).map_err(|reason| {
+
+    save_completely(&record, target).map_err(|reason| {
         Failure::new(format!(
             "{reason}. The cluster keeps running; stop it with `dfs down --save DIR {directory}`, \
              or without --save to discard its files"
         ))
-    })?;
-    summary.lines().for_each(|line| print_status("dfs", line));
-    Ok(())
+    })
+}
+
+/// Saves until no mount's changes are missing. It saves before it waits for one, because a scheduler
+/// may kill the job at any time now.
+fn save_completely(record: &Record, target: &Path) -> Result<(), String> {
+    for attempt in 1..=ATTEMPTS_MAX {
+        let summary = save(record, target)?;
+        summary.lines().for_each(|line| print_status("dfs", line));
+        if !summary.lines().any(|line| line == PARTIAL_LINE) {
+            return Ok(());
+        }
+
+        let client = record.connect().map_err(|why| format!("the save is partial, and {why}"))?;
+        let silent_mounts = || SilentMounts::among(&mount_risks::list(&client).ok()?);
+        let Some(SilentMounts { names, seconds_left }) = silent_mounts() else { continue };
+        if seconds_left == 0 || attempt == ATTEMPTS_MAX {
+            return Err(format!(
+                "the save is partial, because the mount on {names} does not respond; bring it \
+                 back, or give up its unsynced changes with `dfs evict`"
+            ));
+        }
+
+        // Unlike a read, this wait revokes nothing, so a later save can still be complete.
+        print_status("dfs", &format!("waiting up to {seconds_left} s for the mount on {names}"));
+        let mut timeout =
+            Timeout::new(Duration::from_secs(seconds_left)).with_step(2 * POLL_INTERVAL);
+        while silent_mounts().is_some_and(|it| it.seconds_left > 0) && !timeout.is_over() {
+            interrupt::pause(POLL_INTERVAL).map_err(|_| "interrupted; the save is partial")?;
+        }
+    }
+    Err("the save is partial, because a mount does not respond".into())
 }
 
 /// Explains a `--save` that finds no job, typically because it is repeated. It cannot succeed: a

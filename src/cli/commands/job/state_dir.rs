@@ -18,14 +18,18 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dfs_client::internal::connect_reserved;
+use dfs_client::{Client, Options};
 use dfs_proto::types::Address;
 use dfs_runtime::internal::published_by;
 use dfs_runtime::mountinfo;
+use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, geteuid};
 use serde::{Deserialize, Serialize};
 
+use super::hosts::Host;
 use super::protocol::Job;
 use crate::failure::error_text;
 use crate::host::identity;
@@ -69,6 +73,24 @@ pub struct Record {
     pub nodes: Vec<Address>,
     #[serde(default)]
     pub secret_file: PathBuf,
+    /// Whether the end of the mount has been reported, so that only the cleanup is left.
+    #[serde(default)]
+    pub is_unmounted: bool,
+}
+
+impl Record {
+    /// The job's hosts except the local one, which needs no ssh.
+    pub fn remote_hosts(&self) -> Vec<Host> {
+        let hosts = self.job.hosts.iter().enumerate();
+        hosts.filter(|(index, _)| Some(*index) != self.own).map(|(_, host)| host.clone()).collect()
+    }
+
+    /// Connects to the job's cluster.
+    pub fn connect(&self) -> Result<Client, String> {
+        let secret = Some(SecretFile::open(&self.secret_file)?);
+        let options = Options { secret, ..Options::default() };
+        connect_reserved(&self.nodes, options).map_err(|error| error.status.to_string())
+    }
 }
 
 /// An open state directory, locked with flock(2).
@@ -252,10 +274,10 @@ impl StateDir {
         write(self.path.join(RECORD), &serde_json::to_vec(record)?)
     }
 
-    /// Adds the cluster's nodes to the record.
-    pub fn record_nodes(&self, nodes: Vec<Address>) -> io::Result<()> {
-        let record = self.record().ok_or(io::ErrorKind::NotFound)?;
-        fs::write(self.path.join(RECORD), serde_json::to_vec(&Record { nodes, ..record })?)
+    pub fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+        let mut record = self.record().ok_or(io::ErrorKind::NotFound)?;
+        change(&mut record);
+        fs::write(self.path.join(RECORD), serde_json::to_vec(&record)?)
     }
 
     pub fn display(&self) -> impl fmt::Display {

@@ -14,7 +14,6 @@ use dfs_runtime::secret::{Encryption, Key};
 
 use super::allocation;
 use super::binaries::{Binaries, Purpose};
-use super::down;
 use super::environment;
 use super::helper;
 use super::hosts::Host;
@@ -26,6 +25,7 @@ use super::scheduler;
 use super::session::{Session, Setup};
 use super::ssh::Ssh;
 use super::state_dir;
+use super::stop;
 use crate::args::job::{Start, Up};
 use crate::failure::Failure;
 use crate::host::identity;
@@ -111,7 +111,7 @@ pub fn start(options: &Up, runs_here: bool, save_target: Option<&Path>) -> Resul
                 &name,
                 &format!(
                     "{message}; {}",
-                    down::cleanup_hint(&[&name], &setup.ssh.words, &directory)
+                    stop::cleanup_hint(&[&name], &setup.ssh.words, &directory)
                 ),
             );
         }
@@ -120,7 +120,7 @@ pub fn start(options: &Up, runs_here: bool, save_target: Option<&Path>) -> Resul
     // A signal arrived just after the helpers received `Keep`, so stop the cluster explicitly.
     if interrupt::check().is_err() {
         print_status("dfs", INTERRUPTED);
-        down::stop_started_job(&job)?;
+        stop::stop_started_job(&job)?;
         return Err(Failure::Interrupted);
     }
     Ok(job)
@@ -131,7 +131,12 @@ impl Startup<'_> {
         self.connect(hosts, setup)?;
         let names = self.members.iter().map(advertised_host);
         let directory = self.directory.clone();
-        let job = Job { directory, hosts: names.collect(), ssh: setup.ssh.clone() };
+        let job = Job {
+            directory,
+            hosts: names.collect(),
+            ssh: setup.ssh.clone(),
+            no_mount: self.options.no_mount,
+        };
         let local_machine = helper::machine_id();
         let is_host =
             self.members.iter().any(|member| member.session.greeting.machine == local_machine);
@@ -258,7 +263,7 @@ impl Startup<'_> {
 
     /// Adds the local machine without a node, so that it stores the job's record for `dfs down`.
     fn add_local(&mut self, setup: &Setup) -> Result<(), Failure> {
-        let name = down::THIS_MACHINE.to_string();
+        let name = stop::THIS_MACHINE.to_string();
         match Session::open(None, setup, || {}) {
             Ok(Some(session)) => {
                 self.members.push(Member { name, session, host_index: None, node: None });
@@ -341,7 +346,7 @@ impl Startup<'_> {
         self.record_failure(&member.name, message);
         if let Err(error) = member.session.close() {
             let ssh = self.options.hosts.ssh();
-            let hint = down::cleanup_hint(&[&member.name], &ssh, &self.directory);
+            let hint = stop::cleanup_hint(&[&member.name], &ssh, &self.directory);
             print_status(&member.name, &format!("{error}; {hint}"));
         }
         if member.host_index.is_some() {
