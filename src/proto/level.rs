@@ -126,6 +126,7 @@ impl Level {
     ///   summary of what the modes allow their owners. Mounts claim the mapped stores that they
     ///   hold, and other sessions wait for them.
     /// - 30: the log records each mount's host, and which mounts may have lost changes.
+    ///   The leader tells a save which directories are forks.
     pub const OWN: Level = Level(30);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -119,6 +119,9 @@ impl Namespace {
                 let origins = inos.iter().map(|ino| self.origin(*ino)).collect();
                 Ok(QueryReply::Origins(Needs(origins)))
             }
+            Query::OwnEntries(Needs(directories)) => {
+                Ok(QueryReply::OwnEntries(Needs(self.own_entries(directories))))
+            }
             Query::OwnerAccess(Needs(ino)) => {
                 Ok(QueryReply::OwnerAccess(Needs(self.cached_owner_access(*ino))))
             }

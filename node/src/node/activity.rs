@@ -179,6 +179,7 @@ fn operation_of_query(query: &Query) -> Operation {
         }
         Query::Attributes { .. }
         | Query::Origins(_)
+        | Query::OwnEntries(_)
         | Query::OwnerAccess(_)
         | Query::QuotaPolicies(_)
         | Query::SnapshotSizes(_)

@@ -300,6 +300,9 @@ pub fn query(query: &Query) -> Result<(), Status> {
             require(pending.len() <= SNAPSHOT_BATCH_MAX)?;
             require(pending.iter().flat_map(|item| &item.after).all(|name| name.check().is_ok()))
         }
+        Query::OwnEntries(Needs(directories)) => {
+            require(directories.len() <= limits::READDIR_ENTRIES_MAX)
+        }
         Query::Origins(Needs(inos)) | Query::QuotaPolicies(Needs(inos)) => {
             require(inos.len() <= limits::READDIR_ENTRIES_MAX)
         }
@@ -523,6 +526,7 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
         | QueryReply::Quota(_)
         | QueryReply::Sought { .. }
         | QueryReply::Origins(_)
+        | QueryReply::OwnEntries(_)
         | QueryReply::OwnerAccess(_)
         | QueryReply::MountsAtRisk(_)
         | QueryReply::QuotaPolicies(_)

@@ -23,6 +23,7 @@ use crate::types::{
     UploadId,
 };
 use crate::wire::internal::mount_risks::MountAtRisk;
+use crate::wire::internal::own_entries::OwnEntries;
 use crate::wire::internal::owner_access::OwnerAccess;
 use crate::wire::internal::store_claims::StoreClaim;
 
@@ -710,6 +711,9 @@ pub enum Query {
     /// Lists the mounts whose changes the cluster may lack. Recalls nothing.
     #[doc(hidden)]
     MountsAtRisk(Needs<30, ()>),
+    /// Lists what these directories do not share, after their cookies. Recalls nothing.
+    #[doc(hidden)]
+    OwnEntries(Needs<30, Vec<(InodeId, Cookie)>>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -893,4 +897,7 @@ pub enum QueryReply {
     OwnerAccess(Needs<29, OwnerAccess>),
     #[doc(hidden)]
     MountsAtRisk(Needs<30, Vec<MountAtRisk>>),
+    /// A page for each of the first few directories, or `None` for one that is gone.
+    #[doc(hidden)]
+    OwnEntries(Needs<30, Vec<Option<OwnEntries>>>),
 }

@@ -10,6 +10,7 @@
 //! again. Partial work is kept, but is invisible to clients.
 
 mod freeze;
+mod own_entries;
 mod quotas;
 mod remove;
 mod reuse;

@@ -109,7 +109,10 @@ impl Read {
                 ..
             }
             | Read::Fsck(_) => 500,
-            Read::Query { query: Query::Compare(_) | Query::Files(_), .. } => 1000,
+            Read::Query {
+                query: Query::Compare(_) | Query::Files(_) | Query::OwnEntries(_),
+                ..
+            } => 1000,
             Read::Sessions { ino: Some(_), .. } => 500,
             Read::Sessions { ino: None, .. } => ITERATION_COST_MAX,
             Read::Audit { items, .. } => 5 + items.len() as u32,

@@ -607,6 +607,7 @@ impl Journal {
                 Query::Resolve { .. }
                 | Query::Find(_)
                 | Query::Origins(_)
+                | Query::OwnEntries(_)
                 | Query::OwnerAccess(_)
                 | Query::AwaitSilentWriters(_)
                 | Query::QuotaPolicies(_)
