@@ -62,6 +62,12 @@ impl Failure {
         }
     }
 
+    /// Whether the cluster was full, even if the failure has since been explained.
+    pub(crate) fn is_lack_of_space(&self) -> bool {
+        let line = self.to_string();
+        [Status::NoSpace, Status::Full].iter().any(|status| line.contains(&format!(": {status}")))
+    }
+
     /// Creates a failure from a one-line message.
     pub fn new(line: impl Into<String>) -> Self {
         Failure::Message(line.into())

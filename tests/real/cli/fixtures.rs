@@ -119,6 +119,13 @@ pub fn describe(root: &Path) -> String {
     lines.join("\n") + "\n"
 }
 
+/// Whether the file has an inode of its own. Only then do reads update its access time, and can it
+/// be changed in a full cluster.
+pub fn is_live(file: &Path) -> bool {
+    let origin = xattr(file, "system.dfs.origin").unwrap();
+    origin == fs::metadata(file).unwrap().ino().to_string().as_bytes()
+}
+
 /// Returns the indexes of the slots (1 MiB sections of the file) that contain data. Copies need not
 /// preserve holes within a slot.
 fn data_slots(path: &Path, length: u64) -> Vec<u64> {

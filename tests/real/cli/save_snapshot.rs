@@ -258,8 +258,9 @@ fn snapshots_and_extended_forks_share_their_metadata_again() {
     }
     cluster.dfs_ok(&["save", text(&saves)]);
     other.dfs_ok(&["restore", text(&saves)]);
+    // Both directories exist once live and once frozen. The rest is less than another copy.
     let inodes = || other.dfs_json(&["status"])["inodes"].as_u64().unwrap();
-    wait_until(Duration::from_secs(30), "shared inodes", || inodes() < 4 * FILES);
+    wait_until(Duration::from_secs(30), "shared inodes", || inodes() < 4 * FILES + FILES / 2);
     assert_eq!(describe(mount.path()), describe(copy.path()));
     for path in (0..8).map(|name| format!("{history}/.snap/{name}")) {
         assert_eq!(describe(&at(&path)), describe(&copy.path().join(&path)));

@@ -13,7 +13,7 @@ use dfs_test_support::{
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-use super::fixtures::{describe, text};
+use super::fixtures::{describe, is_live, text};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -104,8 +104,15 @@ fn versions_of_a_directory_share_their_metadata_again() {
         fs::rename(at(&format!("home/{round}")), at(&format!("home/{}", round + 1))).unwrap();
         cluster.dfs_ok(&["snapshot", "/home", &round.to_string()]);
     }
-    let inodes_max = before.space().unwrap().inodes + FILES;
+    // The save's snapshot gives an extended fork its own inodes if its source had hard links.
+    let live_files = || {
+        let entries = (0..12).flat_map(|fork| fs::read_dir(at(&fork.to_string())).unwrap());
+        let paths = entries.map(|entry| entry.unwrap().path());
+        paths.filter(|path| path.is_file() && is_live(path)).count() as u64
+    };
+    let other_inodes = before.space().unwrap().inodes - live_files();
     cluster.dfs_ok(&["save", text(saves.path())]);
+    let inodes_max = other_inodes + live_files() + FILES;
     other.dfs_ok(&["restore", text(saves.path())]);
     wait_until(TIMEOUT, "shared inodes", || after.space().unwrap().inodes < inodes_max);
     for path in (0..12).map(|round| format!("home/.snap/{round}")).chain([String::new()]) {

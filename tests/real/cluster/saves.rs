@@ -1,6 +1,7 @@
 //! Tests of `dfs-node --saves`: reboots and power failures of three machines, for which loopback
 //! addresses stand.
 
+mod liveness;
 mod random_tree;
 mod seeded;
 mod sharing;

@@ -228,7 +228,10 @@ pub fn snapshot_path(directory: &str, snapshot: &Entry) -> String {
     format!("{}/.snap/{}", directory.trim_end_matches('/'), snapshot.display())
 }
 
-/// Returns the path of `entry` in `directory`.
+/// Returns the path of `entry` in `directory`. Names that are not UTF-8 are escaped, so that they
+/// stay distinct.
 pub fn child_path(directory: &str, entry: &Entry) -> String {
-    format!("{}/{}", directory.trim_end_matches('/'), entry.display())
+    let name = String::from_utf8(entry.name().unwrap_or_default());
+    let name = name.unwrap_or_else(|invalid| invalid.as_bytes().escape_ascii().to_string());
+    format!("{}/{name}", directory.trim_end_matches('/'))
 }

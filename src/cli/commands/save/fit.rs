@@ -6,11 +6,12 @@ use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::types::Replicas;
 
 use super::check::{self, Depth, Summary};
+use super::fork_map::ForkMap;
 use super::forks::Forks;
 use super::format::Manifest;
 use super::image::Forking;
 use super::incremental::ListTotals;
-use super::plan::Plan;
+use super::plan::{Plan, Sharing};
 use super::repository::Repository;
 use crate::output::format::size_text;
 
@@ -61,7 +62,9 @@ pub fn warning(
     }
 
     let forks = Forks::find(&mut packs, &save.top, &snapshots.entries);
-    let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots, Forking::BelowTop).inodes;
+    let fork_map = ForkMap::read(&mut packs, &save.forks, &[]).unwrap_or_default();
+    let (forking, sharing) = (Forking::BelowTop, Sharing::AsSaved(&fork_map));
+    let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots, forking, sharing).inodes;
     let inode_bytes = inode_bytes(forks.repeated_payload());
     let inodes_max = space.inodes + free / inode_bytes;
     let fits = inodes <= inodes_max + overwrite_headroom(space.capacity) / inode_bytes;

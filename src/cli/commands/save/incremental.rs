@@ -207,6 +207,8 @@ pub struct UsedLists {
     has_repeats: bool,
     /// The number of snapshots and other entries outside the lists.
     tops: u64,
+    /// The number of forks, each of which has an inode beside its image.
+    pub forks: u64,
 }
 
 impl UsedLists {
@@ -236,7 +238,7 @@ impl UsedLists {
         let shares_lists = lists.clone().any(|list| !seen.insert(list));
         let copies = if self.has_repeats || shares_lists { 2 } else { 1 };
         // A snapshot takes an image, a fork of it and a `.snap`.
-        let mut bound = ListTotals { entries: 3 * self.tops, bytes: 0 };
+        let mut bound = ListTotals { entries: 3 * self.tops + self.forks, bytes: 0 };
 
         for list in lists {
             let totals = self.totals.get(list).copied().unwrap_or_default();

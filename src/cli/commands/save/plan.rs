@@ -1,17 +1,21 @@
 //! Plans how a restore shares metadata, by choosing the *images* to build.
 //!
 //! As in the cluster, an image is a frozen directory, and its subdirectories are images too. Each
-//! snapshot is an image. A live directory starts as a fork of an image, its *base*, which has those
-//! of its entries that also occur elsewhere. The rest is added afterwards. Only additions leave a
-//! fork's entries shared, so a base never has an entry that the restore would have to change.
+//! snapshot is an image. What was a fork starts as a fork of an image, its *base*, which has the
+//! entries that it shared. The rest is added afterwards. Only additions leave a fork's entries
+//! shared, so a base never has an entry that the restore would have to change.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 
+use dfs_proto::types::Timestamp;
+
 use super::check::{Snapshots, child_path, read_list, snapshot_directory, snapshot_path};
+use super::fork_map::{ForkMap, Position, Role};
 use super::forks::{self, Digest, Forks, Item};
 use super::format::{Entry, Kind, ObjectName};
 use super::image::{Forking, Image, ImageId, Version, digests};
+use super::owners::{Member, Owners, Rank};
 use super::packs::Packs;
 use super::schedule::{Schedule, Step};
 
@@ -22,6 +26,15 @@ const LIVE_ENTRY_BYTES: usize = 256;
 const IMAGE_ENTRY_BYTES: usize = 64;
 const IMAGE_BYTES: usize = 512;
 
+/// Which entries of the live tree a restore shares.
+#[derive(Clone, Copy)]
+pub enum Sharing<'a> {
+    /// Those that the saved cluster shared. Where the map does not tell, [`Owners`] infers them.
+    AsSaved(&'a ForkMap),
+    /// All that occur elsewhere too, even if they were live.
+    Everything,
+}
+
 #[derive(Default)]
 pub struct Plan {
     pub images: Vec<Image>,
@@ -29,6 +42,8 @@ pub struct Plan {
     pub batches: Vec<Vec<Step>>,
     /// At most so many inodes remain after the restore.
     pub inodes: u64,
+    /// Whether [`Sharing::Everything`] would share more.
+    pub could_share_more: bool,
     /// The images of whole directories, by [`Forks::image_digest`].
     whole: HashMap<Digest, ImageId>,
     /// The bases of live directories, by [`live_key`].
@@ -44,10 +59,20 @@ impl Plan {
         top: &Entry,
         snapshots: &Snapshots,
         forking: Forking,
+        sharing: Sharing,
     ) -> Self {
+        let owners = match sharing {
+            Sharing::AsSaved(map) if map.top.role.is_none() && forks.has_repeats() => {
+                Owners::examine(packs, forks, top)
+            }
+            _ => Owners::default(),
+        };
         let mut planner = Planner {
             packs,
             forks,
+            sharing,
+            owners,
+            members: HashMap::new(),
             plan: Plan::default(),
             by_items: HashMap::new(),
             outlines: HashMap::new(),
@@ -86,31 +111,50 @@ struct Outline {
     links: Vec<(Digest, u64)>,
 }
 
+/// A directory of the live tree.
+struct Directory {
+    path: String,
+    entry: Rc<Entry>,
+    position: Position,
+}
+
 struct Planner<'a> {
     packs: &'a mut Packs,
     forks: &'a Forks,
+    sharing: Sharing<'a>,
+    owners: Owners,
     plan: Plan,
     /// An image for each set of items, by the last of its [`prefix_sums`].
     by_items: HashMap<u128, ImageId>,
     /// Those of the lists of large directories, whose versions share most of them.
     outlines: HashMap<ObjectName, Outline>,
+    /// Likewise.
+    members: HashMap<ObjectName, Rc<[Member]>>,
     /// The [`forks::key`] of each live directory with shared entries so far.
     visited: HashSet<Digest>,
-    /// The directories that have a `.snap` in or below them.
-    with_snapshots: HashSet<String>,
+    /// The directories that have a `.snap` in or below them, with the time of the oldest snapshot.
+    with_snapshots: HashMap<String, Timestamp>,
 }
 
 impl Planner<'_> {
     /// Chooses the bases of the live directories. Returns the number of live inodes.
     fn add_live_tree(&mut self, path: &str, top: &Entry, forking: Forking) -> u64 {
         let (mut inodes, mut links, mut found) = (1, HashSet::new(), 0);
-        // Small and old directories go first, because the others may be forks of them.
-        let mut pending = BTreeMap::new();
-        pending.insert((0, top.mtime.0, found), (path.to_string(), Rc::new(top.clone())));
         let mut may_fork = forking == Forking::All;
+        let no_map = ForkMap::default();
+        let map = if let Sharing::AsSaved(map) = self.sharing { map } else { &no_map };
 
-        while let Some((_, (path, directory))) = pending.pop_first() {
-            let base = if may_fork { self.choose_base(&path, &directory) } else { None };
+        // Within a rank, small and old directories go first: the others may be forks of them.
+        let first = Directory { path: path.into(), entry: top.clone().into(), position: map.top };
+        let mut pending = BTreeMap::from([((Rank::default(), 0, top.mtime.0, found), first)]);
+        while let Some(((rank, ..), next)) = pending.pop_first() {
+            let inherited = self.shared_items(&next);
+            let repeated = |items: &[Item]| items.iter().filter(|item| item.paths > 1).count();
+            self.plan.could_share_more |=
+                may_fork && repeated(&inherited) < repeated(&self.forks.items(&next.entry));
+
+            let base = if may_fork { self.choose_base(&next, inherited) } else { None };
+            let Directory { path, entry: directory, position } = next;
             may_fork = forking != Forking::None;
             let mut shared = Rc::<[Item]>::default();
             if let Some(base) = base {
@@ -131,26 +175,82 @@ impl Planner<'_> {
             for (digest, child) in outline.subdirectories {
                 if !shared.contains(&digest) {
                     found += 1;
-                    let order = (self.forks.items(&child).len(), child.mtime.0, found);
-                    pending.insert(order, (child_path(&path, &child), child));
+                    let path = child_path(&path, &child);
+                    let position = map.child(position, &child.name().unwrap_or_default());
+                    let snapshot = self.with_snapshots.get(&path).copied();
+                    let rank = match self.sharing {
+                        Sharing::AsSaved(_) => {
+                            self.owners.rank(self.forks, &child, snapshot, &directory, rank)
+                        }
+                        Sharing::Everything => rank,
+                    };
+                    let order = (rank, self.forks.items(&child).len(), child.mtime.0, found);
+                    pending.insert(order, Directory { path, entry: child, position });
                 }
             }
         }
         inodes
     }
 
-    fn choose_base(&mut self, path: &str, directory: &Rc<Entry>) -> Option<ImageId> {
-        let all = self.forks.items(directory);
-        let mut items = Vec::from_iter(all.iter().copied().filter(|item| item.paths > 1));
-        if items.is_empty() || self.forks.height(directory) > HEIGHT_MAX {
+    /// The entries that the directory should not have its own inodes for.
+    fn shared_items(&mut self, Directory { entry, position, .. }: &Directory) -> Vec<Item> {
+        let all = self.forks.items(entry);
+        let repeated = Vec::from_iter(all.iter().copied().filter(|item| item.paths > 1));
+        let Sharing::AsSaved(map) = self.sharing else { return repeated };
+
+        match position.role {
+            Some(Role::Live) => Vec::new(),
+            Some(Role::Fork) => all.to_vec(),
+            Some(Role::ExtendedFork) => {
+                let lists = self.members(entry);
+                let members = lists.iter().flat_map(|list| list.iter());
+                let own = members.filter(|member| map.is_own(*position, &member.name));
+                let own: HashSet<_> = own.map(|member| member.digest).collect();
+                all.iter().copied().filter(|item| !own.contains(&item.digest)).collect()
+            }
+            None => {
+                let is_first = self.owners.claim_directory(self.forks, entry);
+                if !is_first || repeated.is_empty() {
+                    return repeated;
+                }
+                let lists = self.members(entry);
+                let members = Vec::from_iter(lists.iter().flat_map(|list| list.iter()));
+                self.owners.claim_entries(&members, &repeated)
+            }
+        }
+    }
+
+    fn choose_base(&mut self, directory: &Directory, mut items: Vec<Item>) -> Option<ImageId> {
+        let Directory { path, entry, position } = directory;
+        if items.is_empty() || self.forks.height(entry) > HEIGHT_MAX {
             return None;
         }
-        let private = self.private_entries(path, directory);
-        items.retain(|item| !private.contains(&item.digest));
 
+        let private = self.private_entries(path, entry);
+        items.retain(|item| !private.contains(&item.digest));
+        if position.role.is_none() {
+            items.truncate(self.cheapest_prefix(entry, &items));
+        }
+        if items.is_empty() {
+            return None;
+        }
+
+        let all = self.forks.items(entry);
+        let is_whole = items.len() == all.len();
+        let identical = self.plan.image_of(self.forks, entry).filter(|_| is_whole);
+        let similar = self.by_items.get(&prefix_sums(&items)[items.len()]);
+        if let Some(existing) = identical.or(similar.copied()) {
+            return Some(existing);
+        }
+        let items = if is_whole { all } else { items.into() };
+        Some(self.add_image_tree(path.into(), Version { entry: entry.clone(), items }))
+    }
+
+    /// How many of these repeated entries are worth sharing, if the save does not tell.
+    fn cheapest_prefix(&mut self, directory: &Entry, items: &[Item]) -> usize {
         // What a fork has added is newer than what it shares. If that occurs elsewhere too, a live
         // copy of it may still be cheaper than another image of the whole directory.
-        let sums = prefix_sums(&items);
+        let sums = prefix_sums(items);
         let cost = |&length: &usize| {
             let live = (items.len() - length) * LIVE_ENTRY_BYTES;
             if length == 0 || self.by_items.contains_key(&sums[length]) {
@@ -161,26 +261,19 @@ impl Planner<'_> {
         };
         // Copying at most once keeps the restore within the bound that `dfs save` computes.
         let shortest = if self.visited.insert(forks::key(directory)) { 0 } else { items.len() };
-        let length = (shortest..=items.len()).min_by_key(cost).filter(|length| *length > 0)?;
-
-        let is_whole = length == all.len();
-        let identical = self.plan.image_of(self.forks, directory).filter(|_| is_whole);
-        if let Some(existing) = identical.or(self.by_items.get(&sums[length]).copied()) {
-            return Some(existing);
-        }
-        let items = if is_whole { all } else { items[..length].into() };
-        Some(self.add_image_tree(path.into(), Version { entry: directory.clone(), items }))
+        (shortest..=items.len()).min_by_key(cost).unwrap_or(0)
     }
 
     /// The entries with hard links or snapshots in them, neither of which a fork inherits.
     fn private_entries(&mut self, path: &str, directory: &Entry) -> HashSet<Digest> {
-        if !self.forks.has_links(directory) && !self.with_snapshots.contains(path) {
+        if !self.forks.has_links(directory) && !self.with_snapshots.contains_key(path) {
             return HashSet::new();
         }
 
         let Outline { mut subdirectories, links } = self.outline(directory);
         subdirectories.retain(|(_, child)| {
-            self.forks.has_links(child) || self.with_snapshots.contains(&child_path(path, child))
+            self.forks.has_links(child)
+                || self.with_snapshots.contains_key(&child_path(path, child))
         });
         let subdirectories = subdirectories.into_iter().map(|(digest, _)| digest);
         subdirectories.chain(links.into_iter().map(|(digest, _)| digest)).collect()
@@ -224,6 +317,22 @@ impl Planner<'_> {
         id
     }
 
+    /// The entries in each of the directory's lists.
+    fn members(&mut self, directory: &Entry) -> Vec<Rc<[Member]>> {
+        let mut lists = Vec::new();
+        for &list in &directory.names {
+            let members = self.members.get(&list).cloned().unwrap_or_else(|| {
+                let entries = read_list(self.packs, list).unwrap_or_default();
+                entries.iter().map(|entry| Member::new(self.forks, entry)).collect()
+            });
+            if directory.names.len() > 1 {
+                self.members.insert(list, members.clone());
+            }
+            lists.push(members);
+        }
+        lists
+    }
+
     fn outline(&mut self, directory: &Entry) -> Outline {
         let mut whole = Outline::default();
         if self.forks.height(directory) == 0 && !self.forks.has_links(directory) {
@@ -263,17 +372,19 @@ fn prefix_sums(items: &[Item]) -> Vec<u128> {
     sums
 }
 
-/// The path alone is ambiguous for names that are not UTF-8.
+/// The path alone is ambiguous, because an escaped name can equal another.
 fn live_key(path: &str, directory: &Entry) -> Digest {
     forks::join(forks::key(directory), path.as_bytes())
 }
 
-fn paths_with_snapshots(top: &str, snapshots: &Snapshots) -> HashSet<String> {
-    let mut paths = HashSet::new();
+fn paths_with_snapshots(top: &str, snapshots: &Snapshots) -> HashMap<String, Timestamp> {
+    let mut paths = HashMap::new();
     for snapshot in snapshots.entries.iter().chain(&snapshots.emptied) {
         let path = snapshot_directory(top, snapshot);
-        paths.extend(path.match_indices('/').map(|(end, _)| path[..end].to_string()));
-        paths.insert(path);
+        for end in path.match_indices('/').map(|(end, _)| end).chain([path.len()]) {
+            let oldest = paths.entry(path[..end].to_string()).or_insert(snapshot.ctime.0);
+            *oldest = snapshot.ctime.0.min(*oldest);
+        }
     }
     paths
 }

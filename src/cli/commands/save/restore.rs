@@ -21,11 +21,12 @@ use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor, Target};
+use super::fork_map::ForkMap;
 use super::forks::Forks;
 use super::format::{Entry, Kind, Manifest};
 use super::image::Forking;
 use super::packs::Packs;
-use super::plan::Plan;
+use super::plan::{Plan, Sharing};
 use super::privacy::{self, Access, Guard};
 use super::quotas::PendingQuota;
 use super::report::Restored;
@@ -71,8 +72,27 @@ const OTHERS_MAX: usize = 5;
 const LEVEL_POLLS_MAX: u32 = 150;
 const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How many polls without progress end the wait for a failed attempt's memory.
+const RELEASE_POLLS_MAX: u32 = 100;
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
 /// The protocol level from which forks copy quotas. Older clusters get copies instead.
 const FORKS_SINCE: Level = Level::new(24);
+
+/// The save to restore.
+struct Source<'a> {
+    repository: &'a Repository,
+    name: &'a str,
+    save: &'a Manifest,
+}
+
+/// A restore that lacks memory is repeated with more sharing. Only trying tells, because estimates
+/// are too rough for a cluster that was full.
+#[derive(Clone, Copy)]
+enum Attempt {
+    AsSaved,
+    Compact,
+}
 
 /// The state of the destination path.
 enum Destination {
@@ -108,7 +128,8 @@ pub fn run(store: &Store, path: Option<&TreePath>, options: &Options) -> Result<
     notes.extend(
         save.restore_warning().map(|it| Failure::new(format!("save {name} {it}")).to_string()),
     );
-    let restored = restore(store, path, options, &repository, name, &save, &mut notes)?;
+    let source = Source { repository: &repository, name: &name, save: &save };
+    let restored = restore(store, path, options, &source, Attempt::AsSaved, &mut notes)?;
     // Print these only on success, because a failing command prints exactly one line.
     for note in notes {
         output::note(note);
@@ -120,11 +141,23 @@ fn restore(
     store: &Store,
     path: Option<&TreePath>,
     options: &Options,
-    repository: &Repository,
-    name: String,
-    save: &Manifest,
+    from: &Source,
+    attempt: Attempt,
     notes: &mut Vec<String>,
 ) -> Result<Restored, Failure> {
+    let (repository, name, save) = (from.repository, from.name.to_string(), from.save);
+    let earlier_notes = notes.len();
+    let retry_compactly = |notes: &mut Vec<String>| {
+        tracing::debug!("restoring again with more sharing");
+        notes.truncate(earlier_notes);
+        notes.push(
+            "warning: for lack of memory, directories that have snapshots or forks were restored \
+             as forks, in which reads do not update access times"
+                .into(),
+        );
+        restore(store, path, options, from, Attempt::Compact, notes)
+    };
+
     let malformed = |reason: String| Failure::new(format!("save {name}: {reason}"));
     let root = TreePath::root().resolve(OsStr::from_bytes(&save.path().map_err(malformed)?))?;
     let wanted = path.unwrap_or(&root).absolute();
@@ -161,9 +194,17 @@ fn restore(
             _ => path.join(&Name::snapshots()).display().into(),
         };
     }
+    let fork_map = ForkMap::read(&mut packs, &save.forks, &relative);
     if options.check {
+        summary.damaged.extend(fork_map.err().map(|reason| format!("map of forks ({reason})")));
         return check_result(name, &wanted, summary);
     }
+    let fork_map = fork_map.unwrap_or_else(|reason| {
+        notes.push(format!(
+            "save {name}: its forks were inferred, because their map is damaged ({reason})"
+        ));
+        ForkMap::default()
+    });
 
     recover_killed_restore(store)?;
     let mut destination = inspect_destination(store, &path, &saved_entry, &mut packs)?;
@@ -220,11 +261,20 @@ fn restore(
         Destination::Into { .. } => Forking::BelowTop,
     };
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
-    let plan = Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots, forking);
-    let inodes = plan.inodes;
+    let sharing = match attempt {
+        Attempt::AsSaved => Sharing::AsSaved(&fork_map),
+        Attempt::Compact => Sharing::Everything,
+    };
+    let plan =
+        Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots, forking, sharing);
+    let Plan { inodes, could_share_more, .. } = plan;
     tracing::debug!(inodes, images = plan.images.len(), "planned the sharing");
     let stored = fit::data_bytes(&summary, replicas, &store.map()?);
-    check_space(store, save, stored, inodes, options)?;
+    let space = store.space()?;
+    if let Err(failure) = check_space(store, space, save, stored, inodes, options) {
+        drop((packs, forks, plan));
+        return if could_share_more { retry_compactly(notes) } else { Err(failure) };
+    }
 
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
     let client = store.client();
@@ -249,6 +299,7 @@ fn restore(
         Destination::Into { .. } => extractor.extract_contents(path.display(), saved_entry.clone()),
     });
 
+    let (mut attached, mut is_publishing) = (Vec::new(), false);
     let restored = staged.and_then(|mut extracted| {
         if !extracted.damaged.is_empty() || !summary.damaged.is_empty() {
             // Mark the damaged packs, or this save would supersede the intact ones before it.
@@ -260,7 +311,7 @@ fn restore(
         if restricts_entries {
             privacy::restrict_entries(store, ino).map_err(cannot_create(path.display()))?;
         }
-        attach_snapshots(client, &mut extracted, &destination, &path)?;
+        attach_snapshots(client, &mut extracted, &destination, &path, &mut attached)?;
         for entry in &snapshots.emptied {
             let top = destination.top_for(entry, extracted.top);
             let attached = user_snapshots::attach_none(client, ino, top, entry);
@@ -275,6 +326,7 @@ fn restore(
             // A user's name for a save does not tell which saves came before it.
             ancestry.base.take_if(|base| !is_save_name(&base.name));
         }
+        is_publishing = true;
         publish(store, ino, path, &saved_entry, &destination, options.target, ancestry)?;
         Ok(extracted.damaged)
     });
@@ -297,6 +349,13 @@ fn restore(
             let bytes = summary.bytes;
             let damaged = damaged.into_iter().collect();
             Ok(Restored { save: name, path: shown_path, files, bytes, damaged, is_check: false })
+        }
+        Err(failure) if failure.is_lack_of_space() && could_share_more && !is_publishing => {
+            remove_staging_dir(client, ino)?;
+            detach_snapshots(client, &destination, attached)
+                .map_err(cannot_create(path.display()))?;
+            wait_for_release(store, space)?;
+            retry_compactly(notes)
         }
         Err(failure) => {
             let failure = shortage::name_limit(store, failure, &path, || inodes);
@@ -631,12 +690,13 @@ fn damaged_error(save: &str, damaged: &[String], packs: &[String]) -> Failure {
 /// it.
 fn check_space(
     store: &Store,
+    space: Space,
     save: &Manifest,
     stored: u64,
     inodes: u64,
     options: &Options,
 ) -> Result<(), Failure> {
-    let Space { capacity, used, available, inodes_available, .. } = store.space()?;
+    let Space { capacity, used, available, inodes_available, .. } = space;
     // Chunks that the cluster has take no more space, and the save may have any of them. A saver
     // does not count on that, because each of its attempts would fill the cluster.
     let room = if options.is_automatic { available } else { available + used };
@@ -726,12 +786,14 @@ fn staging_name() -> Name {
     Name::new(staging::RESTORE).expect("a name")
 }
 
-/// Gives the staged directories their snapshots, and an existing destination its own.
+/// Gives the staged directories their snapshots, and an existing destination its own. The names of
+/// the latter are added to `attached`.
 fn attach_snapshots(
     client: &Client,
     extracted: &mut Extracted,
     destination: &Destination,
     path: &TreePath,
+    attached: &mut Vec<Vec<u8>>,
 ) -> Result<(), Failure> {
     for (source, snapshot) in &extracted.snapshots {
         let top = destination.top_for(snapshot, extracted.top);
@@ -743,8 +805,34 @@ fn attach_snapshots(
                     .notes
                     .insert(format!("{path}: was not restored, because its name is taken"));
             }
-            attached => attached.map_err(cannot_create(&path))?,
+            Ok(()) if snapshot.snapshot_of().is_ok_and(|names| names.is_empty()) => {
+                attached.extend(snapshot.name().ok())
+            }
+            outcome => outcome.map_err(cannot_create(&path))?,
         }
+    }
+    Ok(())
+}
+
+/// Removes the snapshots that a failed attempt has given to an existing destination.
+fn detach_snapshots(
+    client: &Client,
+    destination: &Destination,
+    names: Vec<Vec<u8>>,
+) -> Result<(), Status> {
+    let Destination::Into { directory, .. } = destination else { return Ok(()) };
+    let Some(snapshots) = snapshot::snapshots_of(client, directory.ino)? else { return Ok(()) };
+    names.into_iter().try_for_each(|name| client.remove_tree_at(snapshots, Name::new(name)?))
+}
+
+/// Waits while the cluster frees the inodes that it has gained since `before`.
+fn wait_for_release(store: &Store, before: Space) -> Result<(), Failure> {
+    let (mut fewest, mut idle_polls) = (u64::MAX, 0);
+    while fewest > before.inodes && idle_polls < RELEASE_POLLS_MAX {
+        interrupt::pause(RELEASE_POLL_INTERVAL)?;
+        let inodes = store.space()?.inodes;
+        idle_polls = if inodes < fewest { 0 } else { idle_polls + 1 };
+        fewest = fewest.min(inodes);
     }
     Ok(())
 }

@@ -73,7 +73,7 @@ fn verify(
 
 /// Checks that the lists that the manifest names exist. No hash protects the manifest itself.
 fn check_lists(repository: &Repository, save: &Manifest) -> Result<(), String> {
-    let mut missing = [&save.top.names[..], &save.snapshots, &save.emptied].concat();
+    let mut missing = [&save.top.names[..], &save.snapshots, &save.emptied, &save.forks].concat();
     let mut names = save.packs.clone();
     // They are written last, so one index usually suffices.
     names.sort_by_cached_key(|&pack| {

@@ -21,6 +21,7 @@ use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, R
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
 use super::attempt::AttemptError;
+use super::fork_map::Survey;
 use super::format::{Entry, Extent, Fingerprint, ObjectName, Xattr};
 use super::incremental::{
     EarlierVersions, EntryKey, LARGE_DIRECTORY_ENTRIES, ListTotals, PreviousEntries, UsedLists,
@@ -72,6 +73,7 @@ pub struct Saver<'a> {
     /// `Some` while users' snapshots are saved.
     known_lists: Option<KnownLists>,
     pub used_lists: UsedLists,
+    survey: Survey,
     /// Whether the source is a snapshot rather than the live tree.
     pub is_snapshot: bool,
     /// Whether live files are held open, which keeps the space of replaced ones from writers.
@@ -241,6 +243,7 @@ impl<'a> Saver<'a> {
             saved_subtrees: HashMap::new(),
             known_lists: None,
             used_lists: UsedLists::default(),
+            survey: Survey::default(),
             is_snapshot: false,
             holds_files: true,
             pins: None,
@@ -293,7 +296,7 @@ impl<'a> Saver<'a> {
             let similar = previous.remove(&(of.clone(), name.as_bytes().to_vec()));
             let similar = similar.or_else(|| entries.last().cloned());
             let unreadable = self.report.unreadable.len();
-            let saved = self.save_root(&path, top, similar);
+            let saved = self.save_tree(&path, top, similar);
             // The snapshot is not held open, because its user may need the space back.
             match self.client().query(Query::Attributes { ino: top.ino }) {
                 Ok(QueryReply::Attributes(now)) if now.links > 0 && now.parent == top.parent => {}
@@ -323,12 +326,36 @@ impl<'a> Saver<'a> {
         lists.map(|list| Ok(self.writer.put(list.as_bytes())?)).collect()
     }
 
+    /// Stores the map of the forks that [`Self::save_root`] has found.
+    pub fn put_fork_map(&mut self) -> Result<Vec<ObjectName>, AttemptError> {
+        self.used_lists.forks = self.survey.forks();
+        self.survey.objects().map(|object| Ok(self.writer.put(object.as_bytes())?)).collect()
+    }
+
     fn client(&self) -> &'a Client {
         self.store.client()
     }
 
-    /// Saves a directory recursively. `previous` is its entry in the previous save.
+    /// Saves the directory at `path`, by reading it or its snapshot at `source`.
     pub fn save_root(
+        &mut self,
+        path: &TreePath,
+        source: Attributes,
+        previous: Option<Entry>,
+    ) -> Result<Entry, AttemptError> {
+        // This comes first, while the live tree still matches the snapshot.
+        let client = self.client();
+        match client.find(&path.bytes()).and_then(|live| Survey::take(client, live.ino)) {
+            Ok(survey) => self.survey = survey,
+            Err(status) if is_gone(status) => {}
+            Err(status) => return Err(Failure::status(path.display(), status).into()),
+        }
+
+        self.save_tree(path, source, previous)
+    }
+
+    /// Saves a directory recursively. `previous` is its entry in the previous save.
+    fn save_tree(
         &mut self,
         path: &TreePath,
         attributes: Attributes,

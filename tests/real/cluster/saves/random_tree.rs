@@ -9,7 +9,7 @@ use dfs_proto::random::Random;
 use dfs_test_support::posix::{DEFAULT_ACL, acl_with_user, set_xattr};
 use dfs_test_support::{CommandResult, compressible_bytes, random_bytes};
 
-use crate::cli::fixtures::describe;
+use crate::cli::fixtures::{describe, is_live};
 
 /// A directory that is neither changed at random nor described.
 pub const EXEMPT: &str = "exempt";
@@ -28,7 +28,7 @@ fn children(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// The directories and the files of a tree.
-fn list(root: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
+pub fn list(root: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
     let (mut directories, mut files) = (vec![root.to_path_buf()], Vec::new());
     let mut next = 0;
     while let Some(directory) = directories.get(next) {
@@ -53,6 +53,15 @@ pub fn describe_all(root: &Path) -> Vec<String> {
     }
     lines.retain(|line| !line.contains(EXEMPT));
     lines
+}
+
+/// Describes how each file behaves. Call this after saving, which can make a fork's files live.
+pub fn describe_behavior(root: &Path) -> Vec<String> {
+    let line = |file: &PathBuf| {
+        let behavior = if is_live(file) { "live" } else { "shared" };
+        format!("{:?} is {behavior}", file.strip_prefix(root).unwrap())
+    };
+    list(root).1.iter().map(line).collect()
 }
 
 pub fn assert_same(expected: &[String], found: &[String]) {

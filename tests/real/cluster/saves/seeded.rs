@@ -1,5 +1,5 @@
 //! Random trees are saved, damaged, recovered, pruned and restored, in random order. Everything
-//! that was saved must come back, into nodes of the same size.
+//! that was saved must come back and behave as before, in nodes of the same size.
 //!
 //! `DFS_SEEDS=n` runs more seeds, starting at `DFS_SEEDS_FROM`.
 
@@ -13,7 +13,7 @@ use dfs_test_support::{
     Cluster, Mount, Options, TempDir, env_number, names, random_bytes, require, wait_until,
 };
 
-use super::random_tree::{EXEMPT, assert_same, change, describe_all, fill};
+use super::random_tree::{EXEMPT, assert_same, change, describe_all, describe_behavior, fill};
 use super::{ALL, Fleet, TIMEOUT, largest_pack};
 
 fn seeds() -> impl Iterator<Item = Random> {
@@ -48,12 +48,16 @@ fn restores_by_hand_keep_files_snapshots_and_sharing() {
             let before = used(&cluster);
             let saved = cluster.dfs(&["save", saves, "--keep", "1"]).text();
             assert!(!saved.contains("may not fit"), "{saved}");
+            let behavior = describe_behavior(Mount::new(&cluster).path());
+
             cluster = start();
             cluster.dfs_ok(&["restore", saves]);
             let after = used(&cluster);
             println!("round {round}: {} files, {before} bytes, then {after}", expected.len());
             assert!(after <= before + (256 << 10), "the restore has lost sharing");
-            assert_same(&expected, &describe_all(Mount::new(&cluster).path()));
+            let restored = Mount::new(&cluster);
+            assert_same(&expected, &describe_all(restored.path()));
+            assert_same(&behavior, &describe_behavior(restored.path()));
             cluster.dfs_ok(&["fsck"]);
         }
     }
@@ -93,11 +97,16 @@ fn savers_bring_everything_back() {
             let expected = describe_all(writer.path());
             drop(writer);
             save_again(&fleet);
+            let behavior = describe_behavior(mount(&fleet, "").path());
+
             happen(&mut fleet, event, &mut random);
             fleet.cut_power();
             fleet.boot(&ALL);
             fleet.await_status("the restore", |status| status["saver"]["restoring"] == false);
-            assert_same(&expected, &describe_all(mount(&fleet, "").path()));
+            let restored = mount(&fleet, "");
+            assert_same(&expected, &describe_all(restored.path()));
+            assert_same(&behavior, &describe_behavior(restored.path()));
+            drop(restored);
             fleet.dfs("rm -rf /filler").ok();
         }
     }
