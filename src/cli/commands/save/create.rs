@@ -277,6 +277,7 @@ impl Job<'_> {
             save.snapshots = saver
                 .save_snapshots(snapshots.snapshots, previous_snapshots.unwrap_or_default())?;
             save.emptied = saver.put_entries(&snapshots.emptied)?;
+            save.forks = saver.put_fork_map()?;
             saver.used_lists.add_top(&save.top);
             Ok((save, saver.report, saver.used_lists.restore_bound()))
         })
