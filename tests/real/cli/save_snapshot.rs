@@ -11,6 +11,7 @@ use dfs_client::{Call, Client};
 use dfs_proto::level::Needs;
 use dfs_proto::types::Name;
 use dfs_proto::wire::namespace::Op;
+use dfs_test_support::posix::{ACCESS_ACL, acl_with_user, set_xattr};
 use dfs_test_support::{
     Cluster, Mount, Options, TempDir, program, random_bytes, require, wait_until,
 };
@@ -424,4 +425,28 @@ fn restoring_elsewhere_exposes_no_private_files() {
     cluster.dfs_ok(&["rm", "-r", "/private"]);
     cluster.dfs_ok(&["restore", text(&part), "/private/sub", "--to", "/orphan"]);
     assert_eq!(fs::metadata(at("orphan")).unwrap().mode() & 0o777, 0o700);
+}
+
+#[test]
+fn file_restored_beside_its_original_keeps_its_mode_and_acl() {
+    require!(Fuse);
+    let (saves, cluster) = (TempDir::new(), Cluster::start(1));
+    let mount = Mount::new(&cluster);
+    let at = |path: &str| mount.path().join(path);
+    let admit = |path, uid| set_xattr(&at(path), ACCESS_ACL, &acl_with_user(7, uid, 7, 5, 7, 0), 0);
+    let restore = |to| cluster.dfs_ok(&["restore", text(saves.path()), "/team/file", "--to", to]);
+    fs::create_dir(at("team")).unwrap();
+    fs::set_permissions(at("team"), fs::Permissions::from_mode(0o770)).unwrap();
+    fs::write(at("team/file"), "text").unwrap();
+    admit("team/file", 1001).unwrap();
+    cluster.dfs_ok(&["save", text(saves.path())]);
+
+    admit("team", 1002).unwrap();
+    restore("/team/old");
+    assert_eq!(describe(&at("team/old")), describe(&at("team/file")));
+
+    // The directory that the restore creates instead is public.
+    cluster.dfs_ok(&["rm", "-r", "/team"]);
+    restore("/team/old");
+    assert_eq!(fs::metadata(at("team/old")).unwrap().mode() & 0o777, 0o700);
 }

@@ -82,6 +82,12 @@ pub fn may_be_guarded(store: &Store, path: &TreePath) -> bool {
     !ancestors(path).iter().all(is_public)
 }
 
+/// Whether both paths are in one directory, and the cluster still has it.
+pub fn are_siblings(store: &Store, one: &TreePath, other: &TreePath) -> bool {
+    let parents = ancestors(one).pop().zip(ancestors(other).pop());
+    parents.is_some_and(|(one, other)| one.bytes() == other.bytes() && store.lookup(&one).is_ok())
+}
+
 fn ancestors(path: &TreePath) -> Vec<TreePath> {
     let mut paths = Vec::from_iter([TreePath::root()].into_iter().chain(path.with_parents()));
     paths.pop();

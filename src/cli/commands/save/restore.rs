@@ -171,7 +171,7 @@ fn restore(
     }
 
     let source = selection.names.iter().fold(root.clone(), |path, name| path.join(name)).absolute();
-    let path = choose_path(store, source, &selection.entry, options.to)?;
+    let path = choose_path(store, source.clone(), &selection.entry, options.to)?;
     let Selection { names: relative, entry: mut saved_entry, mut snapshots, is_only_snapshots } =
         selection;
     if is_only_snapshots && !options.check {
@@ -222,7 +222,11 @@ fn restore(
 
     let mut is_exposed = false;
     if options.to.is_some() {
-        let old = saved_guards(store, &mut packs, save, &root, &relative)?;
+        let mut old = saved_guards(store, &mut packs, save, &root, &relative)?;
+        if privacy::are_siblings(store, &source, &path) {
+            // The directories above protect the copy just as they do the original.
+            old.retain(|guard| guard.path.bytes() == source.bytes());
+        }
         if let Some(private) = lost_guard(store, old, &path, &saved_entry, &destination)? {
             is_exposed = true;
             privacy::restrict(&mut saved_entry);
