@@ -52,7 +52,7 @@ fn first_example_prints_what_the_readme_shows() {
 
 #[test]
 fn purge_spares_used_directories_and_removes_snapshots() {
-    require!(Fuse);
+    require!(Fuse, Attr);
     let cluster = one_node();
     let mount = Mount::new(&cluster);
     let envs = mount.path().join("envs");
@@ -66,4 +66,21 @@ fn purge_spares_used_directories_and_removes_snapshots() {
     // A ctime cannot be backdated, so invert the test for age instead.
     shell(mount.path(), &purge.replace("time -7", "time +7"));
     assert!(names(&envs).is_empty());
+}
+
+#[test]
+fn purge_spares_forks_because_their_reads_leave_no_trace() {
+    require!(Fuse, Attr);
+    let cluster = one_node();
+    let mount = Mount::new(&cluster);
+    let envs = mount.path().join("envs");
+    fs::create_dir_all(envs.join("source/lib")).unwrap();
+    shell(&envs, "mkdir empty outer && touch outer/file source/file source/lib/file");
+    shell(&envs, "dfs fork ./source ./fork && dfs fork ./source ./outer/fork && echo >fork/file");
+    cluster.dfs_ok(&["sync"]);
+    let purge = example("node/README.md", "## Purge unused files").replace("/mnt/dfs", ".");
+
+    shell(mount.path(), &purge.replace("time -7", "time +7"));
+
+    assert_eq!(names(&envs), ["fork", "outer"]);
 }
