@@ -54,6 +54,52 @@ fn the_tutorial_works_as_written() {
     assert_eq!(run("ann", "ls -A").text(), "");
 }
 
+/// Runs a script in which Ann has a project, and `roll_back` is her command from the tutorial.
+fn with_rollback(script: &str) {
+    let is_rollback = |step: &Step| step.command.contains("mv -t project");
+    let recipe = tutorial().into_iter().find(is_rollback).unwrap().command.replace('\'', r"'\''");
+
+    let script = format!(
+        r#"roll_back() {{ ann sh -c '{recipe}'; }}
+        contents() {{ (cd $1; find . -printf '%p %M\n' -type f -exec cksum {{}} \; | sort); }}
+        cd team; install -d -o 1001 -g 2002 -m 2775 project
+        {script}"#
+    );
+    Site::start(Mount::with, "allow_other").run(&script).ok();
+}
+
+#[test]
+fn a_rollback_under_a_quota_finishes_or_changes_nothing() {
+    require!(Fuse, UtilLinux);
+    with_rollback(
+        r#"$ADMIN quota /team/project 9MiB; ann mkdir project/data; ann mkdir -m 555 project/locked
+        for n in 1 2 3 4; do ann dd if=/dev/urandom of=project/data/$n bs=1M count=1; done
+        ann dfs snapshot ./project base; ann rm -d project/data/{1,2} project/locked
+
+        before=$(contents project); refuses quota roll_back
+        [[ $(contents project) == "$before" ]]
+
+        $ADMIN quota /team/project 11MiB; roll_back; diff -r project project/.snap/base
+        says 11534336 $ADMIN --json quota /team/project"#,
+    );
+}
+
+#[test]
+fn a_rollback_with_a_teammates_directory_finishes_or_changes_nothing() {
+    require!(Fuse, UtilLinux);
+    with_rollback(
+        r#"ann touch project/{a,.hidden,'z z'}; bob mkdir -m 755 project/bob{,/deep}
+        bob touch project/bob/deep/old; ann dfs snapshot ./project base
+        ann rm project/a; bob touch project/bob/deep/new; bob dfs snapshot ./project/bob mine
+
+        before=$(contents project); refuses project/bob roll_back
+        [[ $(contents project) == "$before" ]]
+
+        bob chmod g+w project/bob; roll_back; diff -r project project/.snap/base
+        ls before-rollback/bob/{,.snap/mine/}deep/new"#,
+    );
+}
+
 #[test]
 fn an_inherited_key_changes_nothing_for_local_paths() {
     require!(Fuse, UtilLinux);
