@@ -3,7 +3,7 @@
 //!
 //! The basic step changes a directory from one saved version into another, and touches only the
 //! entries that differ. It first builds the images of the [`Plan`], which are kept in the `.snap`
-//! of the staging directory meanwhile. Then it builds the live tree from forks of them.
+//! of a temporary directory meanwhile. Then it builds the live tree from forks of them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem;
@@ -83,6 +83,8 @@ pub struct Extracted {
     pub notes: BTreeSet<String>,
     /// Each saved snapshot, with a directory that has its contents.
     pub snapshots: Vec<(InodeId, Entry)>,
+    /// Removes those directories from the staging directory.
+    pub cleanup: Option<Op>,
 }
 
 /// Where to extract to.
@@ -164,6 +166,7 @@ impl<'a> Extractor<'a> {
                 damaged: Vec::new(),
                 notes: BTreeSet::new(),
                 snapshots: Vec::new(),
+                cleanup: None,
             },
             builder: TreeBuilder::new(client),
             progress,
@@ -172,10 +175,13 @@ impl<'a> Extractor<'a> {
 
     /// Builds the images, including those of the `snapshots`. This must come first.
     pub fn build_images(&mut self, snapshots: Vec<Entry>) -> Result<(), Failure> {
-        for batch in mem::take(&mut self.plan.batches) {
-            self.prepare_images(&batch)?;
-            self.freeze_images(&batch)?;
-            self.remove_working(batch.iter().filter(|it| it.is_last).map(|it| it.family))?;
+        if !self.plan.batches.is_empty() {
+            let store = self.create_image_store().map_err(cannot_share)?;
+            for batch in mem::take(&mut self.plan.batches) {
+                self.prepare_images(&batch)?;
+                self.freeze_images(&batch, store)?;
+                self.remove_working(batch.iter().filter(|it| it.is_last).map(|it| it.family))?;
+            }
         }
         // Without forks, the last image of a family may have no step.
         self.remove_working(Vec::from_iter(self.working.keys().copied()))?;
@@ -212,14 +218,23 @@ impl<'a> Extractor<'a> {
         Ok(())
     }
 
-    fn freeze_images(&mut self, batch: &[Step]) -> Result<(), Failure> {
-        let open = Call::Op(Op::OpenSnapshots(Needs(self.target.staging)));
-        let snapshots = write::created(self.client.call(open)).map_err(cannot_share)?;
+    /// Returns a `.snap` for the images. The staging directory's own would displace a saved entry
+    /// of that name.
+    fn create_image_store(&mut self) -> Result<InodeId, Status> {
+        let place =
+            Place { parent: self.target.staging, name: self.new_name(), path: String::new() };
+        self.result.cleanup = Some(place.removal(Kind::Directory));
 
+        let create = write::create(place.parent, place.name, NewKind::Directory, 0o700, (0, 0));
+        let directory = write::created(self.client.call(create))?;
+        write::created(self.client.call(Call::Op(Op::OpenSnapshots(Needs(directory)))))
+    }
+
+    fn freeze_images(&mut self, batch: &[Step], store: InodeId) -> Result<(), Failure> {
         let mut calls = Vec::new();
         for step in batch {
             let source = self.working[&step.family].ino;
-            calls.push((step.image, 0, write::fork(source, snapshots, self.new_name())));
+            calls.push((step.image, 0, write::fork(source, store, self.new_name())));
         }
         for (image, reply) in pipelined(self.client, CtrlC::Cancels, calls.into_iter()) {
             let path = &self.plan.images[image].path;

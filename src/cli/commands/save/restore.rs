@@ -316,6 +316,7 @@ fn restore(
             privacy::restrict_entries(store, ino).map_err(cannot_create(path.display()))?;
         }
         attach_snapshots(client, &mut extracted, &destination, &path, &mut attached)?;
+        write::remove(client, extracted.cleanup.take()).map_err(cannot_create(path.display()))?;
         for entry in &snapshots.emptied {
             let top = destination.top_for(entry, extracted.top);
             let attached = user_snapshots::attach_none(client, ino, top, entry);
