@@ -42,6 +42,8 @@ pub struct Plan {
     pub batches: Vec<Vec<Step>>,
     /// At most so many inodes remain after the restore.
     pub inodes: u64,
+    /// At most so many inodes are in the images, or hold them while the live tree is built.
+    pub image_inodes: u64,
     /// Whether [`Sharing::Everything`] would share more.
     pub could_share_more: bool,
     /// The images of whole directories, by [`Forks::image_digest`].
@@ -88,10 +90,12 @@ impl Plan {
         let live_inodes = planner.add_live_tree(path, top, forking);
 
         let Schedule { batches, inodes } = Schedule::new(&planner.plan.images, forking);
+        // Each step leaves a fork in a `.snap` of a directory in the staging directory.
+        let image_inodes = inodes + batches.iter().flatten().count() as u64 + 3;
         // Each snapshot has a live top, and may be alone in its `.snap`.
         let tops = 2 * snapshots.entries.len() + snapshots.emptied.len();
         let inodes = inodes + live_inodes + tops as u64;
-        Plan { batches, inodes, ..planner.plan }
+        Plan { batches, inodes, image_inodes, ..planner.plan }
     }
 
     /// The image of a snapshot, or of a subdirectory of an image.

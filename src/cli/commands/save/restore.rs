@@ -72,9 +72,9 @@ const OTHERS_MAX: usize = 5;
 const LEVEL_POLLS_MAX: u32 = 150;
 const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many polls without progress end the wait for a failed attempt's memory.
+/// How many polls without progress end the wait for the memory of removed directories.
 const RELEASE_POLLS_MAX: u32 = 100;
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The protocol level from which forks copy quotas. Older clusters get copies instead.
 const FORKS_SINCE: Level = Level::new(24);
@@ -271,7 +271,8 @@ fn restore(
     };
     let plan =
         Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots, forking, sharing);
-    let Plan { inodes, could_share_more, .. } = plan;
+    let Plan { inodes, image_inodes, could_share_more, .. } = plan;
+    let has_images = !plan.images.is_empty();
     tracing::debug!(inodes, images = plan.images.len(), "planned the sharing");
     let stored = fit::data_bytes(&summary, replicas, &store.map()?);
     let space = store.space()?;
@@ -289,7 +290,12 @@ fn restore(
     let target = Target { staging: ino, nearest, replicas };
     let progress = Progress::on_terminal(Some(summary.bytes.max(summary.stored)));
     let mut extractor = Extractor::new(client, packs, forks, plan, target, progress);
-    let staged = extractor.build_images(snapshots.entries).and_then(|()| match destination {
+    let mut built = extractor.build_images(snapshots.entries);
+    if built.is_ok() && has_images {
+        // The live tree may need the memory of the directories that the images were built in.
+        built = wait_for_release(store, space.inodes + image_inodes);
+    }
+    let staged = built.and_then(|()| match destination {
         // Missing ancestors are staged too, so that they are never visible with looser permissions
         // than they were saved with.
         Destination::New => {
@@ -359,7 +365,7 @@ fn restore(
             remove_staging_dir(client, ino)?;
             detach_snapshots(client, &destination, attached)
                 .map_err(cannot_create(path.display()))?;
-            wait_for_release(store, space)?;
+            wait_for_release(store, space.inodes)?;
             retry_compactly(notes)
         }
         Err(failure) => {
@@ -830,10 +836,11 @@ fn detach_snapshots(
     names.into_iter().try_for_each(|name| client.remove_tree_at(snapshots, Name::new(name)?))
 }
 
-/// Waits while the cluster frees the inodes that it has gained since `before`.
-fn wait_for_release(store: &Store, before: Space) -> Result<(), Failure> {
+/// Waits while the cluster frees removed inodes, until at most `inodes_max` are left. Other
+/// clients may keep that from happening.
+fn wait_for_release(store: &Store, inodes_max: u64) -> Result<(), Failure> {
     let (mut fewest, mut idle_polls) = (u64::MAX, 0);
-    while fewest > before.inodes && idle_polls < RELEASE_POLLS_MAX {
+    while fewest > inodes_max && idle_polls < RELEASE_POLLS_MAX {
         interrupt::pause(RELEASE_POLL_INTERVAL)?;
         let inodes = store.space()?.inodes;
         idle_polls = if inodes < fewest { 0 } else { idle_polls + 1 };
