@@ -1,14 +1,16 @@
 //! Random trees with shared, overwritten, sparse and compressible data, forks and snapshots.
 
+use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use dfs_proto::random::Random;
 use dfs_test_support::posix::{DEFAULT_ACL, acl_with_user, set_xattr};
-use dfs_test_support::{CommandResult, compressible_bytes, random_bytes};
+use dfs_test_support::{CommandResult, compressible_bytes, random_bytes, wait_until};
 
+use super::TIMEOUT;
 use crate::cli::fixtures::{describe, is_live};
 
 /// A directory that is neither changed at random nor described.
@@ -42,6 +44,16 @@ pub fn list(root: &Path) -> (Vec<PathBuf>, Vec<PathBuf>) {
 
 fn snapshots(directories: &[PathBuf]) -> Vec<PathBuf> {
     directories.iter().flat_map(|directory| children(&directory.join(".snap"))).collect()
+}
+
+/// Waits until no link count includes a name in a removed tree, which is freed in the background.
+pub fn await_link_counts(root: &Path) {
+    let (_, files) = list(root);
+    wait_until(TIMEOUT, "the link counts", || {
+        let found = files.iter().map(|file| fs::metadata(file).unwrap());
+        let inodes: HashSet<_> = found.map(|file| (file.ino(), file.nlink())).collect();
+        inodes.iter().map(|(_, links)| links).sum::<u64>() == files.len() as u64
+    });
 }
 
 /// Describes everything that must come back, one file per line.

@@ -13,7 +13,9 @@ use dfs_test_support::{
     Cluster, Mount, Options, TempDir, env_number, names, random_bytes, require, wait_until,
 };
 
-use super::random_tree::{EXEMPT, assert_same, change, describe_all, describe_behavior, fill};
+use super::random_tree::{
+    EXEMPT, assert_same, await_link_counts, change, describe_all, describe_behavior, fill,
+};
 use super::{ALL, Fleet, TIMEOUT, largest_pack};
 
 fn seeds() -> impl Iterator<Item = Random> {
@@ -42,6 +44,7 @@ fn restores_by_hand_keep_files_snapshots_and_sharing() {
                 fill(&mount.path().join("filler"), &mut random);
             }
             cluster.dfs_ok(&["sync"]);
+            await_link_counts(mount.path());
             let expected = describe_all(mount.path());
             drop(mount);
             let used = |cluster: &Cluster| cluster.dfs_json(&["df"])["used"].as_u64().unwrap();
@@ -94,6 +97,7 @@ fn savers_bring_everything_back() {
                 fill(&writer.path().join("filler"), &mut random);
             }
             fleet.dfs("sync").ok();
+            await_link_counts(writer.path());
             let expected = describe_all(writer.path());
             drop(writer);
             save_again(&fleet);
