@@ -55,8 +55,9 @@ pub fn warning(
     let inode_bytes = |payload: u64| INODE_BYTES + payload * 3 / 2;
     let free = space.available.min(space.inodes_available.saturating_mul(INODE_BYTES));
     // Planning a restore costs more than an incremental save, so try the upper bound first.
-    tracing::debug!(inodes_max = bound.entries, "bounded the size of a restore");
-    let growth = bound.entries.saturating_sub(space.inodes);
+    // Equal listings count only once in it, but may have been live in several forks.
+    let growth = bound.entries.saturating_sub(space.inodes).max(bound.frozen);
+    tracing::debug!(inodes_max = space.inodes + growth, "bounded the size of a restore");
     if growth <= free / inode_bytes(bound.bytes / bound.entries.max(1)) {
         return None;
     }
@@ -94,7 +95,7 @@ mod tests {
         save.packs = writer.finish().unwrap();
 
         let in_full_cluster = |inodes| {
-            let bound = ListTotals { entries: 2000, bytes: 0 };
+            let bound = ListTotals { entries: 2000, ..ListTotals::default() };
             let space = Space { inodes, ..Space::default() };
             warning(&repository, &save, bound, space, 0, &ClusterMap::default())
         };

@@ -146,11 +146,6 @@ impl Survey {
         Ok(Survey { lines })
     }
 
-    /// The number of directories that share entries and have an inode of their own.
-    pub fn forks(&self) -> u64 {
-        self.lines.iter().filter(|(_, role)| *role != Role::Live).count() as u64
-    }
-
     /// The contents of the objects that [`ForkMap::read`] takes.
     pub fn objects(&self) -> impl Iterator<Item = String> {
         let json = |line| serde_json::to_string(line).expect("a line serializes to JSON") + "\n";

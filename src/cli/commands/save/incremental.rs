@@ -188,6 +188,8 @@ pub struct ListTotals {
     pub entries: u64,
     /// Their length, and that of the inline data that they refer to.
     pub bytes: u64,
+    /// In a [bound](UsedLists::restore_bound), the entries that may also be needed in images.
+    pub frozen: u64,
 }
 
 impl ListTotals {
@@ -207,8 +209,6 @@ pub struct UsedLists {
     has_repeats: bool,
     /// The number of snapshots and other entries outside the lists.
     tops: u64,
-    /// The number of forks, each of which has an inode beside its image.
-    pub forks: u64,
 }
 
 impl UsedLists {
@@ -238,12 +238,13 @@ impl UsedLists {
         let shares_lists = lists.clone().any(|list| !seen.insert(list));
         let copies = if self.has_repeats || shares_lists { 2 } else { 1 };
         // A snapshot takes an image, a fork of it and a `.snap`.
-        let mut bound = ListTotals { entries: 3 * self.tops + self.forks, bytes: 0 };
+        let mut bound = ListTotals { entries: 3 * self.tops, ..ListTotals::default() };
 
         for list in lists {
             let totals = self.totals.get(list).copied().unwrap_or_default();
             // The further inode is the base from which a live directory is forked.
             bound.entries += copies * (totals.entries + 1);
+            bound.frozen += (copies - 1) * (totals.entries + 1);
             bound.bytes += copies * totals.bytes;
         }
         bound
@@ -266,7 +267,7 @@ impl UsedLists {
             on_list()?;
             let Ok(bytes) = writer.read(list) else { return Ok(false) };
             let Ok(lines) = format::parse_references(&bytes) else { return Ok(false) };
-            let mut totals = ListTotals { entries: 0, bytes: bytes.len() as u64 };
+            let mut totals = ListTotals { bytes: bytes.len() as u64, ..ListTotals::default() };
             for line in lines {
                 if !line.data.iter().all(|extent| writer.mark_used(extent.object)) {
                     return Ok(false);

@@ -328,7 +328,6 @@ impl<'a> Saver<'a> {
 
     /// Stores the map of the forks that [`Self::save_root`] has found.
     pub fn put_fork_map(&mut self) -> Result<Vec<ObjectName>, AttemptError> {
-        self.used_lists.forks = self.survey.forks();
         self.survey.objects().map(|object| Ok(self.writer.put(object.as_bytes())?)).collect()
     }
 

@@ -177,12 +177,12 @@ fn older_save_that_fits_only_as_forks_is_restored_with_a_warning() {
     let (saves, site) = (TempDir::new(), Site::start());
     site.run(
         &saves,
-        r#"mkdir -p source/{1..8}; touch source/{1..8}/{1..15}
+        r#"mkdir -p source/{1..5}; touch source/{1..5}/{1..15}
         setfattr -n user.large -v $(printf %050000d 0) source/*/*
         dfs fork /source /env; dfs snapshot /env v1; dfs rm -r /source"#,
     );
     let inodes = || site.cluster.dfs_json(&["df"])["inodes"].as_u64().unwrap();
-    wait_until(TIMEOUT, "the source's memory", || inodes() < 140);
+    wait_until(TIMEOUT, "the source's memory", || inodes() < 90);
     site.fill();
     site.run(&saves, "dfs save $SAVES");
     site.restored_from(&saves);
