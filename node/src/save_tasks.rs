@@ -173,6 +173,9 @@ impl Running {
                     }
                 }
                 Ok(TaskOutput::Done(save)) => self.result = Some(Ok(save)),
+                Err(_) if line.starts_with("dfs: warning: ") => {
+                    tracing::warn!("{}", line.trim_start_matches("dfs: warning: "));
+                }
                 Err(_) if matches!(self.result, Some(Ok(_))) => {}
                 Err(_) => self.result = Some(Err(line.trim_start_matches("dfs: ").into())),
             }
