@@ -89,8 +89,8 @@ With --no-mount, it prints DFS_NODES and DFS_SECRET_FILE for the shell's `eval`.
 const RUN_HELP: &str = "\
 The command runs on this machine, where DIR is also mounted, and `dfs run` exits with its exit \
 code. Everything in DIR is discarded afterwards, so the command must copy its results elsewhere, \
-unless you give --save. If that save fails, the cluster keeps running and the exit code is 1. The \
-command gets the job's cluster in DFS_NODES and DFS_SECRET_FILE.
+unless you give --save. If that save fails or is partial, the cluster keeps running and the exit \
+code is 1. The command gets the job's cluster in DFS_NODES and DFS_SECRET_FILE.
 
 If the command succeeds, but a host's mount may have lost changes, the exit code is 1.";
 
