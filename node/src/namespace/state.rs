@@ -23,9 +23,10 @@ use serde::{Deserialize, Serialize};
 use super::access_updates::RecentUpdates;
 use super::capacity::Capacity;
 use super::command::{Command, Effect, Shutdown, SpaceLimits};
-use super::ops::mount_risks::MountRisks;
 use super::quarantine::Quarantine;
-use super::tables::{ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, NamedEntry, Store, Usage};
+use super::tables::{
+    ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, MountRisks, NamedEntry, Store, Usage,
+};
 use crate::dense_map::Pass;
 
 /// Maximum number of changed chunks tracked during `dfs fsck`. On overflow, the list is dropped and

@@ -23,7 +23,8 @@ pub fn list_after_sync(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
         return Ok(mounts);
     }
 
-    // A mount that has just vanished still has its lease, so only a recall tells it from the others.
+    // A mount that has just vanished still has its lease, so only a recall tells it from the
+    // others.
     let is_synced = client.sync().is_ok();
     let mut mounts = list(client)?;
     if is_synced {

@@ -72,6 +72,9 @@ impl Scene {
         self.file = run_job(&mut self.run, self.worker, async |kernel| {
             let ino = kernel.make(ROOT, &name("new"), NewKind::File).await;
             let file = kernel.open(ino, O_WRONLY).await?;
+            // A mount buffers nothing until its first write has reserved space.
+            kernel.write(file, WriteAt::Offset(0), Bytes::from(OLD)).await?;
+            kernel.sync(file).await?;
             kernel.write(file, WriteAt::Offset(0), Bytes::from(NEW)).await?;
             kernel.close(file).await.map(|()| ino)
         });

@@ -61,3 +61,27 @@ impl Namespace {
         Some(page)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::types::ROOT;
+
+    use super::*;
+    use crate::namespace::tests::World;
+
+    #[test]
+    fn pages_are_limited_and_cover_every_directory() {
+        let mut world = World::new();
+        let page_length = world.namespace.work_budget(VISITS_MAX).div_ceil(1 + VISITS_PER_NAME);
+        let all =
+            Vec::from_iter((0..=page_length).map(|it| world.directory(ROOT, &it.to_string())));
+        let list = |after| world.namespace.own_entries(&[(ROOT, after), (all[0], Cookie(0))]);
+
+        let [Some(first)] = &list(Cookie(0))[..] else { panic!("expected one page") };
+        let [Some(rest), Some(_)] = &list(first.next.unwrap())[..] else { panic!("expected two") };
+
+        assert_eq!((first.directories.len(), rest.next), (page_length, None));
+        let listed = first.directories.iter().chain(&rest.directories).map(|(_, ino)| *ino);
+        assert_eq!(Vec::from_iter(listed), all);
+    }
+}

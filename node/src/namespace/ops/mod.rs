@@ -12,7 +12,7 @@ pub(super) mod holders;
 pub(super) mod inode_allocator;
 mod journal;
 pub(super) mod locks;
-pub(super) mod mount_risks;
+mod mount_risks;
 mod quota_charges;
 mod quota_credit;
 mod quotas;

@@ -57,7 +57,7 @@ impl Namespace {
             let had_locks = had_locks || had_claim;
 
             if is_writer || had_claim {
-                self.record_revoked_writes(session);
+                self.change_mount_risks(|risks| risks.on_writes_revoked(session));
             }
             if had_locks || is_writer || had_delegations {
                 self.return_delegation(session, ino)?;
@@ -79,7 +79,7 @@ impl Namespace {
             return Err(Status::Conflict);
         }
         self.clear_revocations(session);
-        self.record_resumption(session);
+        self.change_mount_risks(|risks| risks.on_resumed(session));
         Ok(OpReply::Done)
     }
 

@@ -11,6 +11,7 @@ mod entries;
 mod index;
 mod inode;
 mod inode_map;
+mod mount_risks;
 mod packed;
 mod packed_map;
 mod quotas;
@@ -28,6 +29,7 @@ pub use inode::{
     Backref, Body, Directory, File, Frozen, HardLinks, Inode, OwnQuota, PendingTruncation, Sharing,
     Sums, check_set_attributes, frozen_inode, is_frozen,
 };
+pub(crate) use mount_risks::MountRisks;
 pub use packed::{ALL_PACKED_SINCE, PACKED_AFTER, PACKED_SINCE};
 pub use quotas::DIRECTORIES_MAX;
 pub use record::{

@@ -49,8 +49,8 @@ pub fn run(directory: &Path, target: &Path) -> Result<(), Failure> {
     })
 }
 
-/// Saves until no mount's changes are missing. It saves before it waits for one, because a scheduler
-/// may kill the job at any time now.
+/// Saves until no mount's changes are missing. It saves before it waits for one, because a
+/// scheduler may kill the job at any time now.
 fn save_completely(record: &Record, target: &Path) -> Result<(), String> {
     for attempt in 1..=ATTEMPTS_MAX {
         let summary = save(record, target)?;

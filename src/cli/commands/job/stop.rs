@@ -109,9 +109,9 @@ impl Hosts {
             }
         }
 
-        // `--hosts` may name the recorded hosts differently. If every recorded host and this machine
-        // reported the job's record, all hosts were reached under some name. In that case, ignore
-        // connection failures for names that are not in `--hosts`.
+        // `--hosts` may name the recorded hosts differently. If every recorded host and this
+        // machine reported the job's record, all hosts were reached under some name. In that case,
+        // ignore connection failures for names that are not in `--hosts`.
         let found = hosts.connected.iter().filter(|(_, session)| session.greeting.has_record);
         if found.count() > recorded.len() {
             failures.retain(|(name, _)| !unlisted.clone().any(|host| host.to_string() == *name));

@@ -479,7 +479,8 @@ pub struct Manifest {
     /// Why this is not a complete point-in-time copy, as a phrase that follows "save NAME".
     #[serde(default, skip_serializing_if = "is_default", deserialize_with = "read_flaw")]
     pub flaw: Option<String>,
-    /// Whether it lacks the unsynced changes of a silent mount. Releases up to 0.6.0 did not record it.
+    /// Whether it lacks the unsynced changes of a silent mount. Releases up to 0.6.0 did not record
+    /// it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub partial: bool,
     /// In a complete save of the root, the states of this and earlier clusters that it includes.

@@ -1,8 +1,8 @@
 //! Records who is behind each session, and lists sessions with their locks for operators.
 //!
-//! The log has only a mount's host, process and risk report. A new leader learns the rest again from
-//! each client's first renewal, so it knows little about a client that has been unreachable since
-//! before the election.
+//! The log has only a mount's host, process and risk report. A new leader learns the rest again
+//! from each client's first renewal, so it knows little about a client that has been unreachable
+//! since before the election.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,9 +3,9 @@
 //! A shutdown saves twice. The first save leaves the cluster usable if it fails. The second, after
 //! writes have stopped, has little left to do.
 //!
-//! A save skips a silent mount, so the shutdown waits for that mount's grace period, and saves again
-//! if it returns. Otherwise `dfs shutdown` fails. Signalled nodes cannot refuse to stop, so they
-//! exit with a save that is marked as partial.
+//! A save skips a silent mount, so the shutdown waits for that mount's grace period, and saves
+//! again if it returns. Otherwise `dfs shutdown` fails. Signalled nodes cannot refuse to stop, so
+//! they exit with a save that is marked as partial.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -152,7 +152,8 @@ impl FinalSave {
             );
         }
 
-        // Signalled nodes may lose power at any time, so they stop writes and save before they wait.
+        // Signalled nodes may lose power at any time, so they stop writes and save before they
+        // wait.
         self.is_waiting = match self.absence {
             Absence::None | Absence::Exited => false,
             Absence::Overdue => is_requested,
