@@ -206,6 +206,31 @@ def test_another_object_warns_unless_it_was_chosen(fs: dfs.FileSystem) -> None:
     assert fs.ls("/") == ["/cached", "/chosen"]
 
 
+def test_another_object_warns_in_the_block_itself(fs: dfs.FileSystem) -> None:
+    def write(owner: dfs.FileSystem) -> None:
+        with rolled_back(owner):
+            dfs.FileSystem().touch("/file")
+
+    write(dfs.FileSystem(skip_instance_cache=True))
+    with pytest.warns(RuntimeWarning, match="another file system object"):
+        write(dfs.FileSystem(timeout=30))
+    with pytest.warns(RuntimeWarning, match="another file system object"):
+        in_thread(partial(write, fs))
+
+
+def test_a_write_after_the_starting_task_warns(fs: dfs.FileSystem) -> None:
+    async def cell() -> None:
+        fs.start_transaction()
+
+    asyncio.run(cell())
+    try:
+        with pytest.warns(RuntimeWarning, match="task or cell"):
+            fs.touch("/file")
+        assert fs.ls("/") == ["/file"]
+    finally:
+        fs.end_transaction()
+
+
 def test_workers_append_outside(fs: dfs.FileSystem) -> None:
     def append(path: str) -> None:
         with fs.open(path, "a") as file:

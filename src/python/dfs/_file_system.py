@@ -108,7 +108,10 @@ class _WithEnvironment(type(AbstractFileSystem)):  # type: ignore[misc]
             pass  # The job's key may not fit these nodes. The client chooses when it connects.
         elif key := os.environ.get("DFS_SECRET_FILE"):
             options.setdefault("_default_secret_file", os.path.abspath(key))
-        return super().__call__(**options)
+
+        fs = super().__call__(**options)
+        fs._skips_cache = bool(options.get("skip_instance_cache"))
+        return fs
 
 
 class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignore[misc]
@@ -122,6 +125,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
     protocol = "dfs"
     root_marker = "/"
     transaction_type = Transaction
+    _skips_cache = False
 
     def __init__(
         self,

@@ -16,6 +16,8 @@ _FILE_PACKAGES = ("dfs.", "fsspec.", "pyarrow.")
 # The innermost frames of threads that wait for Python code, and hence not for a library.
 _IDLE = {
     "concurrent.futures.thread._worker",
+    "ipykernel.iostream._watch_pipe_fd",
+    "ipykernel.parentpoller.run",
     "multiprocessing.pool._handle_results",
     "multiprocessing.pool._handle_tasks",
     "multiprocessing.pool.worker",
@@ -24,6 +26,7 @@ _IDLE = {
     "threading._wait_for_tstate_lock",
     "threading.join",
     "threading.wait",
+    "zmq.sugar.device",  # The heartbeat of a Jupyter kernel.
 }
 
 _gc_lock = threading.RLock()

@@ -29,8 +29,9 @@ if TYPE_CHECKING:
 _OUTSIDE = "is written outside the transaction, because "
 _ROLLED_BACK = _OUTSIDE + "that was rolled back before this worker had finished"
 _SUSPENDED = _OUTSIDE + "start_transaction() seems to be abandoned; use `with fs.transaction`"
-_OTHER_OBJECT = _OUTSIDE + "this thread has another file system object; pass it `fs`, not a URL"
+_OTHER_OBJECT = _OUTSIDE + "its writer has another file system object; pass it `fs`, not a URL"
 _OTHER_THREAD = _OUTSIDE + "that did not start this thread, although it may have queued its work"
+_OTHER_TASK = _OUTSIDE + "the task or cell that started it has ended; use `with fs.transaction`"
 _UNKNOWN = "it is unclear for whom a library writes it; give each thread its own FileSystem"
 
 
@@ -55,10 +56,13 @@ def for_write(fs: FileSystem, path: str) -> Batch | None:
 
     if not batches and _native_threads.is_native():
         batches = _scope_of_library(fs, path)
-    elif not current(fs) and threading.current_thread() is not threading.main_thread():
+    elif not current(fs):
         for each in _of(fs, unfinished):
-            if each.has_fed_queue:
+            if each.has_fed_queue and threading.current_thread() is not threading.main_thread():
                 each.warn(path, _OTHER_THREAD)
+            elif each not in batches and not each.is_block and each.is_own():
+                # Jupyter drops the context of a cell that uses `await`.
+                each.warn(path, _OTHER_TASK)
 
     batch = _innermost(fs, batches)
     for each in reversed(batches):
@@ -72,9 +76,11 @@ def for_write(fs: FileSystem, path: str) -> Batch | None:
 def _bypass(batch: Batch, fs: FileSystem, path: str) -> None:
     """Handles a write that is in the scope of `batch`, but does not join it."""
     if batch.fs is not fs:
-        # fsspec caches an object for each thread, so the program has not chosen this one.
-        is_twin = fs._options == batch.fs._options and fs._cache.get(fs._fs_token) is fs
-        if is_twin and batch.thread != threading.get_ident() and batch.state is State.OPEN:
+        # fsspec caches an object for each thread, process and set of options, so the program may
+        # not have chosen this one.
+        is_twin = fs._options.nodes == batch.fs._options.nodes and fs._cache.get(fs._fs_token) is fs
+        is_chosen = batch.fs._skips_cache and batch.thread == threading.get_ident()
+        if is_twin and not is_chosen and batch.state is State.OPEN:
             batch.warn(path, _OTHER_OBJECT)
     elif batch.state is State.DISCARDED and not batch.is_own():
         batch.warn(path, _ROLLED_BACK)
