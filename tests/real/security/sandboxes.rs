@@ -101,6 +101,18 @@ fn a_rollback_with_a_teammates_directory_finishes_or_changes_nothing() {
 }
 
 #[test]
+fn a_rollback_through_a_symbolic_link_keeps_the_old_contents() {
+    require!(Fuse, UtilLinux);
+    with_rollback(
+        r#"mv project real; ann ln -s real project; echo old | ann tee real/notes
+        ann dfs snapshot ./real base; echo new | ann tee real/notes
+
+        roll_back; says old cat real/notes; says new cat before-rollback/notes
+        refuses before-rollback roll_back; [[ $(ls -A real) == notes ]]"#,
+    );
+}
+
+#[test]
 fn an_inherited_key_changes_nothing_for_local_paths() {
     require!(Fuse, UtilLinux);
     Site::start(Mount::with, "allow_other").run_isolated(
