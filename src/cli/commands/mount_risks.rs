@@ -33,6 +33,15 @@ pub fn list_after_sync(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
     Ok(mounts)
 }
 
+/// Lists the mounts' hosts and client IDs, unless there are none.
+pub fn names<'a>(mounts: impl IntoIterator<Item = &'a MountAtRisk>) -> Option<String> {
+    let names = Vec::from_iter(mounts.into_iter().map(|mount| {
+        let host = mount.process.as_ref().map_or("an unknown host", |it| &it.host_name);
+        format!("{host} (client {:08x})", mount.client)
+    }));
+    (!names.is_empty()).then(|| short_list(&names))
+}
+
 /// The mounts that make a save partial.
 pub struct SilentMounts {
     /// Their hosts and client IDs, as text.
@@ -43,13 +52,13 @@ pub struct SilentMounts {
 
 impl SilentMounts {
     pub fn among(mounts: &[MountAtRisk]) -> Option<SilentMounts> {
-        let (mut names, mut seconds_left) = (Vec::new(), 0);
-        for MountAtRisk { client, process, state } in mounts {
-            let MountState::Silent { grace_left_ms } = state else { continue };
-            let host = process.as_ref().map_or("an unknown host", |it| &it.host_name);
-            names.push(format!("{host} (client {client:08x})"));
-            seconds_left = grace_left_ms.div_ceil(1000).max(seconds_left);
-        }
-        (!names.is_empty()).then(|| SilentMounts { names: short_list(&names), seconds_left })
+        let time_left = |mount: &MountAtRisk| match mount.state {
+            MountState::Silent { grace_left_ms } => Some(grace_left_ms.div_ceil(1000)),
+            _ => None,
+        };
+        Some(SilentMounts {
+            names: names(mounts.iter().filter(|mount| time_left(mount).is_some()))?,
+            seconds_left: mounts.iter().filter_map(time_left).max()?,
+        })
     }
 }

@@ -13,8 +13,10 @@ use dfs_proto::cluster::map::MemberState;
 use dfs_proto::health::{self, Code, count};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
+use dfs_proto::wire::internal::mount_risks::MountState;
 use dfs_proto::wire::message::StatusReport;
 use dfs_runtime::internal::may_be_running;
+use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 
 use super::mount_risks::{self, SilentMounts};
@@ -48,19 +50,31 @@ pub fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(
     }
 
     if has_saver && !no_save {
-        warn_of_silent_mounts(store);
+        warn_of_missing_changes(store);
     }
     store.shutdown(call).map_err(|status| explain(store, status))?;
-    report.map_or(Ok(()), |report| await_exit(&report, global))?;
+
+    // A pipe cannot be read again. Without the secret, only silent nodes are noticed.
+    let can_reread = global.secret_file.as_deref().is_some_and(Path::is_file);
+    let secret = can_reread.then(|| store::secret(global).ok()).flatten().flatten();
+    report.map_or(Ok(()), |report| await_exit(&report, secret))?;
 
     // The shutdown succeeded even if stderr is closed.
     let _ = writeln!(io::stderr(), "dfs: shut down {summary}");
     Ok(())
 }
 
-/// Explains in advance why the leader waits, or stops with a partial save.
-fn warn_of_silent_mounts(store: &Store) {
+/// Says in advance what the final save may lack, and why the leader waits.
+fn warn_of_missing_changes(store: &Store) {
     let mounts = mount_risks::list_after_sync(store.client()).unwrap_or_default();
+    let names_of = |state| mount_risks::names(mounts.iter().filter(|it| it.state == state));
+    if let Some(names) = names_of(MountState::Lost) {
+        warn(format!("the mount on {names} may have lost unsynced changes earlier"));
+    }
+    if let Some(names) = names_of(MountState::Mapping) {
+        warn(format!("programs on {names} may have mapped files; the save lacks unsynced stores"));
+    }
+
     let Some(SilentMounts { names, seconds_left }) = SilentMounts::among(&mounts) else { return };
 
     let condition = match seconds_left {
@@ -97,13 +111,10 @@ fn explain(store: &Store, status: Status) -> Failure {
 
 /// Waits until the nodes have exited, so that new nodes can reuse their addresses. This includes
 /// the members that were declared dead, because they may only be cut off.
-fn await_exit(report: &StatusReport, global: &Global) -> Result<(), Failure> {
+pub fn await_exit(report: &StatusReport, secret: Option<SecretFile>) -> Result<(), Failure> {
     let members = report.members.iter().map(|report| &report.member);
     let members = members.filter(|member| !report.findings.0.departed.0.contains(&member.id));
     let mut nodes: Vec<Address> = members.map(|member| member.address.clone()).collect();
-    // A pipe cannot be read again. Without the secret, only silent nodes are noticed.
-    let can_reread = global.secret_file.as_deref().is_some_and(Path::is_file);
-    let secret = can_reread.then(|| store::secret(global).ok()).flatten().flatten();
     let mut timeout = Timeout::new(EXIT_TIMEOUT).with_step(EXIT_TIMEOUT);
     loop {
         nodes = may_be_running(&nodes, report.cluster, secret.clone());

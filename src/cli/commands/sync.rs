@@ -5,7 +5,6 @@
 
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -22,15 +21,19 @@ pub fn run(store: &Store, timeout: Duration) -> Result<(), Failure> {
     // Ask all of them, so that one call reports every loss.
     let results = local_mounts(store.map()?.cluster).into_iter().map(|mount| {
         let what = format!("sync: recent writes to {} may be lost", mount.point.display());
-        sync_directory(mount.point, timeout).map_err(|error| Failure::local(what, &error))
+        with_timeout(timeout, move || File::open(mount.point)?.sync_all())
+            .map_err(|error| Failure::local(what, &error))
     });
     Vec::from_iter(results).into_iter().collect()
 }
 
 /// Uses a thread, because a call to a stopped mount has no timeout.
-fn sync_directory(path: PathBuf, timeout: Duration) -> io::Result<()> {
+pub fn with_timeout(
+    timeout: Duration,
+    sync: impl FnOnce() -> io::Result<()> + Send + 'static,
+) -> io::Result<()> {
     let (sender, result) = mpsc::channel();
-    let sync = move || sender.send(File::open(path).and_then(|directory| directory.sync_all()));
+    let sync = move || sender.send(sync());
     std::thread::Builder::new().name("sync".into()).spawn(sync)?;
     result.recv_timeout(timeout).map_err(|_| io::ErrorKind::TimedOut)?
 }

@@ -49,11 +49,8 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         is_mounted(&directory) || state_dir::running_job_ids().any(|id| id == job_id)
     };
 
-    if let Some(target) = &options.save {
-        if record.is_none() && !is_in_use() {
-            return Err(save::no_job(&format!("at {mount_point} on this machine"), target));
-        }
-        save::run(&directory, target)?;
+    if let Some(target) = options.save.as_ref().filter(|_| record.is_none() && !is_in_use()) {
+        return Err(save::no_job(&format!("at {mount_point} on this machine"), target));
     }
 
     let has_explicit_hosts = !options.hosts.hosts.is_empty() || options.hosts.hosts_file.is_some();
@@ -81,8 +78,14 @@ pub fn run(options: &Down) -> Result<(), Failure> {
     }
 
     let job = Job { directory, hosts, ssh, no_mount: record.is_some_and(|it| it.job.no_mount) };
+    if let Some(target) = &options.save {
+        save::run(&job, target)?;
+    }
     let stopped = stop(&job, &record.map(Record::remote_hosts).unwrap_or_default())?;
     match stopped.cleanup {
+        Ok(()) if stopped.has_leftovers => {
+            print_status("dfs", &format!("stopped the cluster at {mount_point}"))
+        }
         Ok(()) => {
             print_status("dfs", &format!("stopped the cluster at {mount_point} and cleaned up"))
         }

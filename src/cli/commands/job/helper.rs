@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use dfs_client::{Call, Client, Options};
 use dfs_proto::types::{Address, ROOT};
+use dfs_proto::wire::internal::mount_risks::MountProcess;
 use dfs_proto::wire::namespace::{Op, SetAttributes};
 use dfs_runtime::mountinfo;
 use dfs_runtime::secret::SecretFile;
@@ -29,11 +30,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{getegid, geteuid};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
+use super::mapped_stores;
 use super::network;
 use super::protocol::{Greeting, IDLE_TIMEOUT, Job, MountEnd, Reply, Request};
 use super::scheduler;
 use super::state_dir::{self, Record, StateDir};
-use crate::commands::{mount_risks, unmount};
+use crate::commands::{mount_risks, shutdown, sync, unmount};
 use crate::failure::{Failure, error_text};
 use crate::host::identity;
 use crate::host::mount_requirements;
@@ -197,7 +199,8 @@ impl Helper {
                 let mounts = mount_risks::list_after_sync(&self.connect()?);
                 return mounts.map(Reply::AtRisk).map_err(|status| status.to_string());
             }
-            Request::Shutdown => self.connect()?.shutdown().map_err(|error| error.to_string())?,
+            Request::Shutdown => self.shut_down_cluster()?,
+            Request::WriteBack => return self.write_back().map(Reply::WrittenBack),
         }
         Ok(Reply::Done)
     }
@@ -325,6 +328,28 @@ impl Helper {
 
     fn connect(&self) -> Result<Client, String> {
         self.state_dir.record().ok_or("the job's state directory is missing")?.connect()
+    }
+
+    fn shut_down_cluster(&self) -> Result<(), String> {
+        let client = self.connect()?;
+        let report = client.status().map_err(|error| error.to_string())?;
+        client.shutdown().map_err(|error| error.to_string())?;
+
+        // The leader must not be killed before it has told the others. A lost node never confirms.
+        let _ = shutdown::await_exit(&report, SecretFile::open(&self.state_dir.secret()).ok());
+        Ok(())
+    }
+
+    /// Returns the mount's processes.
+    fn write_back(&self) -> Result<Vec<MountProcess>, String> {
+        let pids = self.state_dir.mount_processes();
+        if let Some(point) = self.mount_point().filter(|_| !pids.is_empty()) {
+            sync::with_timeout(FLUSH_TIMEOUT, move || mapped_stores::write_back(&point))
+                .map_err(|error| format!("cannot sync mapped files: {}", error_text(&error)))?;
+        }
+
+        let process = |pid| MountProcess { host_name: identity::host_name(), pid };
+        Ok(pids.into_iter().map(process).collect())
     }
 
     fn own_root(&self, nodes: &[Address]) -> Result<(), String> {

@@ -7,11 +7,13 @@
 
 mod allocation;
 mod binaries;
+mod connections;
 pub mod down;
 mod environment;
 pub mod helper;
 pub mod host_list;
 mod hosts;
+mod mapped_stores;
 mod network;
 mod oom;
 pub mod parallel;

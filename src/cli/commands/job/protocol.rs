@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dfs_proto::types::Address;
-use dfs_proto::wire::internal::mount_risks::MountAtRisk;
+use dfs_proto::wire::internal::mount_risks::{MountAtRisk, MountProcess};
 use serde::{Deserialize, Serialize};
 
 use super::hosts::Host;
@@ -72,6 +72,8 @@ pub enum Request {
     Attach { pbs_job: String },
     /// Commit: all hosts are ready, so leave the node and the mount running after EOF.
     Keep { nodes: Vec<Address> },
+    /// Write the mount's mapped pages back, and leave it running.
+    WriteBack,
     /// Flush and unmount. The rest of the teardown follows at EOF.
     Unmount { directory: PathBuf },
     /// Ask the cluster which mounts may have changes that it lacks.
@@ -90,6 +92,7 @@ pub enum Reply {
     Lends(Address),
     /// The cluster is mounted. Holds the warnings about the options.
     Mounted(Vec<String>),
+    WrittenBack(Vec<MountProcess>),
     Unmounted(MountEnd),
     AtRisk(Vec<MountAtRisk>),
     Failed(String),

@@ -17,7 +17,7 @@ const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 /// Runs the user's command and propagates its exit code, unless that would hide lost changes.
 pub fn run(options: &Run) -> Result<(), Failure> {
-    let job = up::start(&options.up, true, options.save.as_deref())?;
+    let job = stop::without_local_host(up::start(&options.up, true, options.save.as_deref())?);
     let code = match execute(options, &job.directory) {
         Ok(status) => exit_code(status),
         Err(error) => {
@@ -28,10 +28,10 @@ pub fn run(options: &Run) -> Result<(), Failure> {
         }
     };
     if let Some(target) = &options.save {
-        save::run(&job.directory, target)?;
+        save::run(&job, target)?;
     }
 
-    let verdict = stop::stop_started_job(&job).and_then(|stopped| {
+    let verdict = stop::stop(&job, &[]).and_then(|stopped| {
         // A cleanup failure does not change the exit code.
         if let Err(failure) = stopped.cleanup {
             print_status("dfs", &failure.to_string());

@@ -9,23 +9,15 @@ use std::path::Path;
 
 use dfs_proto::wire::internal::mount_risks::MountAtRisk;
 
-use super::binaries::{Binaries, Purpose};
+use super::connections::{Connections, THIS_MACHINE};
 use super::hosts::Host;
-use super::network;
-use super::parallel::{CONNECTIONS_MAX, UNLIMITED, parallel, print_status};
+use super::parallel::{UNLIMITED, parallel, print_status};
 use super::protocol::{Job, MountEnd, Reply, Request};
-use super::session::{Session, Setup};
 use super::state_dir::{self, Record};
 use super::verdict::{HostReport, hosts_with_losses};
 use crate::failure::Failure;
-use crate::host::identity;
 use crate::interrupt;
 use crate::output::warn;
-
-/// The name used in messages for the local helper, which is started without ssh.
-pub const THIS_MACHINE: &str = "this machine";
-/// How many helpers try to reach the cluster. The first may be on the host that is cut off.
-const ASKING_HOSTS_MAX: usize = 2;
 
 /// How a job has ended.
 pub struct Stopped {
@@ -33,22 +25,14 @@ pub struct Stopped {
     pub verdict: Result<(), Failure>,
     /// The error names the hosts where the job may still be running.
     pub cleanup: Result<(), Failure>,
+    /// Whether some hosts could not be reached to remove its files.
+    pub has_leftovers: bool,
 }
 
-/// The job's hosts by name, sorted by the result of connecting to them.
-#[derive(Default)]
-struct Hosts {
-    connected: Vec<(String, Session)>,
-    /// Those that have no trace of the job.
-    without_job: Vec<String>,
-    unreachable: Vec<String>,
-}
-
-/// Stops a job that was started from this machine.
-pub fn stop_started_job(job: &Job) -> Result<Stopped, Failure> {
-    let record = state_dir::records().into_iter().find(|record| record.job == *job);
-    let hosts = record.as_ref().map_or(job.hosts.clone(), Record::remote_hosts);
-    stop(&Job { hosts, ..job.clone() }, &[])
+/// Removes this machine, which needs no ssh, from the hosts of a job that it has started.
+pub fn without_local_host(job: Job) -> Job {
+    let record = state_dir::records().into_iter().find(|record| record.job == job);
+    Job { hosts: record.as_ref().map_or(job.hosts, Record::remote_hosts), ..job }
 }
 
 /// Stops the cluster on the job's hosts and on this machine.
@@ -60,9 +44,9 @@ pub fn stop(job: &Job, recorded: &[Host]) -> Result<Stopped, Failure> {
     // halfway could leave processes running on other hosts.
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
 
-    let mut hosts = Hosts::connect(job, recorded)?;
-    let reports = hosts.unmount(job);
-    let at_risk = hosts.audit();
+    let mut hosts = Connections::open(job, recorded)?;
+    let reports = unmount(&mut hosts, job);
+    let at_risk = audit(&mut hosts);
     let verdict = judge(&reports, at_risk.as_deref().map_err(String::as_str));
 
     // Hosts that only ssh cannot reach get the order to stop through the cluster.
@@ -71,134 +55,64 @@ pub fn stop(job: &Job, recorded: &[Host]) -> Result<Stopped, Failure> {
         let names = std::mem::take(&mut hosts.unreachable);
         warn(cleanup_hint(&names, &job.ssh.words, &job.directory));
     }
-    Ok(Stopped { verdict, cleanup: hosts.close(job) })
+    Ok(Stopped { verdict, cleanup: close(hosts, job), has_leftovers: has_unreachable })
 }
 
-impl Hosts {
-    fn connect(job: &Job, recorded: &[Host]) -> Result<Hosts, Failure> {
-        let setup = Setup {
-            ssh: job.ssh.clone(),
-            binaries: Binaries::local().map_err(Failure::new)?,
-            job_id: state_dir::job_id(&job.directory),
-            purpose: Purpose::Down,
-        };
-        let unlisted = recorded.iter().filter(|host| !job.hosts.contains(host));
-        // `None` stands for the local helper.
-        let all = job.hosts.iter().chain(unlisted.clone()).map(Some).chain([None]);
-        let open_results = parallel(all, CONNECTIONS_MAX, |host| {
-            let name = host.map_or(THIS_MACHINE.to_string(), Host::to_string);
-            (host, name, Session::open(host, &setup, || {}))
-        });
-
-        // The host list may include this machine. That entry is contacted over ssh like any other,
-        // because an ssh login may see a different `/tmp`, and so different job files. If that
-        // connection fails, the error is ignored, because the local helper cleans up this machine.
-        let local_name = identity::host_name();
-        let is_local = |host: Option<&Host>| {
-            host.is_some_and(|host| host.is_local(&local_name, network::resolves_to_local))
-        };
-        let mut hosts = Hosts::default();
-        let mut failures = Vec::new();
-        for (host, name, session) in open_results {
-            match session {
-                Ok(Some(session)) => hosts.add(name, session),
-                Ok(None) if host.is_none() => {}
-                Ok(None) => hosts.without_job.push(name),
-                Err(_) if is_local(host) => {}
-                Err(message) => failures.push((name, message)),
+/// Stops the mounts, and returns a report for each host that may have had one.
+fn unmount(hosts: &mut Connections, job: &Job) -> Vec<HostReport> {
+    let request = Request::Unmount { directory: job.directory.clone() };
+    let mut reports = parallel(&mut hosts.connected, UNLIMITED, |(name, session)| {
+        let end = match session.request(&request).inspect_err(|why| print_status(name, why)) {
+            // This machine need not have been one of the hosts.
+            Ok(Reply::Unmounted(MountEnd::Missing))
+                if name == THIS_MACHINE && !session.greeting.has_record =>
+            {
+                MountEnd::NotMounted
             }
-        }
+            Ok(Reply::Unmounted(end)) => end,
+            _ => MountEnd::Unknown,
+        };
+        let host_name = session.greeting.name.clone();
+        // A job's log is often read elsewhere.
+        let name = if name == THIS_MACHINE { host_name.clone() } else { name.clone() };
+        HostReport { name, host_name: Some(host_name), end }
+    });
+    if job.no_mount {
+        return Vec::new();
+    }
 
-        // `--hosts` may name the recorded hosts differently. If every recorded host and this
-        // machine reported the job's record, all hosts were reached under some name. In that case,
-        // ignore connection failures for names that are not in `--hosts`.
-        let found = hosts.connected.iter().filter(|(_, session)| session.greeting.has_record);
-        if found.count() > recorded.len() {
-            failures.retain(|(name, _)| !unlisted.clone().any(|host| host.to_string() == *name));
-        }
-        for (name, message) in failures {
+    let absent = |name: &String, end| HostReport { name: name.clone(), host_name: None, end };
+    reports.extend(hosts.without_job.iter().map(|name| absent(name, MountEnd::Missing)));
+    reports.extend(hosts.unreachable.iter().map(|name| absent(name, MountEnd::Unknown)));
+    if !hosts.is_job_running() {
+        // The job has ended before, and this only removes what it has left behind.
+        reports.retain(|host| host.end != MountEnd::Missing);
+    }
+    reports
+}
+
+fn audit(hosts: &mut Connections) -> Result<Vec<MountAtRisk>, String> {
+    match hosts.ask_cluster(&Request::Audit)? {
+        Reply::AtRisk(mounts) => Ok(mounts),
+        other => Err(format!("unexpected reply {other:?}")),
+    }
+}
+
+/// Closing a session makes its helper kill the node and remove the job's files.
+fn close(hosts: Connections, job: &Job) -> Result<(), Failure> {
+    let results = parallel(hosts.connected, UNLIMITED, |(name, it)| (name, it.close()));
+
+    let mut unconfirmed = hosts.unreachable;
+    for (name, result) in results {
+        if let Err(message) = result {
             print_status(&name, &message);
-            hosts.unreachable.push(name);
-        }
-        Ok(hosts)
-    }
-
-    /// Keeps one session per machine, even if it was reached under several names.
-    fn add(&mut self, name: String, session: Session) {
-        let machine = &session.greeting.machine;
-        if self.connected.iter().any(|(_, other)| other.greeting.machine == *machine) {
-            let _ = session.close();
-        } else {
-            self.connected.push((name, session));
+            unconfirmed.push(name);
         }
     }
-
-    fn is_job_running(&self) -> bool {
-        self.connected.iter().any(|(_, session)| session.greeting.is_running)
+    if unconfirmed.is_empty() {
+        return Ok(());
     }
-
-    /// Stops the mounts, and returns a report for each host that may have had one.
-    fn unmount(&mut self, job: &Job) -> Vec<HostReport> {
-        let request = Request::Unmount { directory: job.directory.clone() };
-        let mut reports = parallel(&mut self.connected, UNLIMITED, |(name, session)| {
-            let end = match session.request(&request).inspect_err(|why| print_status(name, why)) {
-                Ok(Reply::Unmounted(end)) => end,
-                _ => MountEnd::Unknown,
-            };
-            let host_name = session.greeting.name.clone();
-            // A job's log is often read elsewhere.
-            let name = if name == THIS_MACHINE { host_name.clone() } else { name.clone() };
-            HostReport { name, host_name: Some(host_name), end }
-        });
-        if job.no_mount {
-            return Vec::new();
-        }
-
-        let absent = |name: &String, end| HostReport { name: name.clone(), host_name: None, end };
-        reports.extend(self.without_job.iter().map(|name| absent(name, MountEnd::Missing)));
-        reports.extend(self.unreachable.iter().map(|name| absent(name, MountEnd::Unknown)));
-        if !self.is_job_running() {
-            // The job has ended before, and this only removes what it has left behind.
-            reports.retain(|host| host.end != MountEnd::Missing);
-        }
-        reports
-    }
-
-    fn audit(&mut self) -> Result<Vec<MountAtRisk>, String> {
-        match self.ask_cluster(&Request::Audit)? {
-            Reply::AtRisk(mounts) => Ok(mounts),
-            other => Err(format!("unexpected reply {other:?}")),
-        }
-    }
-
-    /// Goes through a helper, because this machine may lack the secret or a route to the nodes.
-    fn ask_cluster(&mut self, request: &Request) -> Result<Reply, String> {
-        let sessions = self.connected.iter_mut().map(|(_, session)| session);
-        let members = sessions.filter(|it| it.greeting.is_running && it.greeting.has_record);
-
-        let mut result = Err("no reachable host runs it".to_string());
-        for session in members.take(ASKING_HOSTS_MAX) {
-            result = result.or_else(|_| session.request(request));
-        }
-        result
-    }
-
-    /// Closing a session makes its helper kill the node and remove the job's files.
-    fn close(self, job: &Job) -> Result<(), Failure> {
-        let results = parallel(self.connected, UNLIMITED, |(name, it)| (name, it.close()));
-
-        let mut unconfirmed = self.unreachable;
-        for (name, result) in results {
-            if let Err(message) = result {
-                print_status(&name, &message);
-                unconfirmed.push(name);
-            }
-        }
-        if unconfirmed.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::new(cleanup_hint(&unconfirmed, &job.ssh.words, &job.directory)))
-    }
+    Err(Failure::new(cleanup_hint(&unconfirmed, &job.ssh.words, &job.directory)))
 }
 
 /// Prints what has happened to the mounts, and fails if changes may be lost.
@@ -220,7 +134,7 @@ fn judge(reports: &[HostReport], at_risk: Result<&[MountAtRisk], &str>) -> Resul
         _ if in_doubt.is_empty() => {}
         Err(why) => warn(format!("cannot ask the cluster about {in_doubt}: {why}")),
         Ok(_) if losses.is_empty() => {
-            warn(format!("the job has lost {in_doubt}, which had no unsynced changes"))
+            warn(format!("lost contact with {in_doubt}, which had no unsynced changes"))
         }
         Ok(_) => {}
     }

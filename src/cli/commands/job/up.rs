@@ -14,6 +14,7 @@ use dfs_runtime::secret::{Encryption, Key};
 
 use super::allocation;
 use super::binaries::{Binaries, Purpose};
+use super::connections::THIS_MACHINE;
 use super::environment;
 use super::helper;
 use super::hosts::Host;
@@ -120,7 +121,7 @@ pub fn start(options: &Up, runs_here: bool, save_target: Option<&Path>) -> Resul
     // A signal arrived just after the helpers received `Keep`, so stop the cluster explicitly.
     if interrupt::check().is_err() {
         print_status("dfs", INTERRUPTED);
-        stop::stop_started_job(&job)?;
+        stop::stop(&stop::without_local_host(job), &[])?;
         return Err(Failure::Interrupted);
     }
     Ok(job)
@@ -263,7 +264,7 @@ impl Startup<'_> {
 
     /// Adds the local machine without a node, so that it stores the job's record for `dfs down`.
     fn add_local(&mut self, setup: &Setup) -> Result<(), Failure> {
-        let name = stop::THIS_MACHINE.to_string();
+        let name = THIS_MACHINE.to_string();
         match Session::open(None, setup, || {}) {
             Ok(Some(session)) => {
                 self.members.push(Member { name, session, host_index: None, node: None });

@@ -43,7 +43,10 @@ impl Job {
 
     /// Leaves what a reboot leaves: an sshd, and no trace of the job.
     fn wipe(&self, host: usize) {
-        self.hosts.ok(host, "pkill -9 ^dfs; fusermount3 -uz /tmp/job; rm -r /tmp/{job,dfs-job-*}");
+        self.hosts.ok(
+            host,
+            "pkill -9 ^dfs; fusermount3 -uz /tmp/job; rm -rf /tmp/{job,dfs-{job,mount}-*}",
+        );
     }
 
     fn log(&self) -> String {
@@ -78,7 +81,7 @@ fn losing_a_host_that_has_only_read_is_a_warning() {
 
         job.power_off(0);
 
-        job.assert_ends_with(0, "warning: the job has lost a, which had no unsynced changes");
+        job.assert_ends_with(0, "warning: lost contact with a, which had no unsynced changes");
         job.hosts.assert_nothing_left();
     }
 }
@@ -141,4 +144,27 @@ fn partial_last_save_keeps_the_cluster_and_the_changes() {
     job.hosts.ok(2, &format!("{RESUME}; sync /tmp/job"));
     job.hosts.ok(1, "dfs down --save ~/saved");
     job.assert_all_saved();
+}
+
+#[test]
+fn last_save_has_the_stores_of_a_running_program() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Python, Sshd, UtilLinux);
+    let mut job = Job::start(Ending::Run, "", "--save ~/saved");
+    job.hosts.ok(1, "echo none >/tmp/job/array");
+    // The reader on b takes any write delegation away before the store.
+    let script = r#"import mmap, os, sys
+array = mmap.mmap(os.open("/tmp/job/array", os.O_RDWR), 0)
+os.system("ssh -n b cat /tmp/job/array")
+array[:4] = b"done"
+open("/tmp/ann/stored", "w")
+sys.stdin.read()"#;
+    let mut worker = job.hosts.command(2, &format!("python3 -c '{script}'"));
+    let _worker = KillOnDrop(worker.stdin(Stdio::piped()).spawn().unwrap());
+    wait_until(TIMEOUT, "the store", || job.hosts.run(2, "ls ~/stored").status.success());
+
+    job.assert_ends_with(0, "saved 1 file");
+
+    let check = "sh -c 'dfs restore ~/saved >&2 && dfs cat /array'";
+    let restore = format!("dfs run --no-mount --memory 64MiB --hosts b -- {check}");
+    assert_eq!(job.hosts.ok(1, &restore), "done");
 }
