@@ -483,7 +483,10 @@ impl Requests {
             self.send(io, id);
             return None;
         }
+
         let status = match pending.last_failure {
+            // The caller goes on waiting for the final save, even if the last attempt was cut short.
+            _ if pending.is_shutdown() && pending.busy > 0 => Status::Busy,
             _ if pending.uncertain || pending.sent.is_some() => Status::TimedOut,
             status @ (Status::TimedOut
             | Status::WrongCluster
@@ -788,10 +791,8 @@ impl Requests {
 
     /// Completes pending shutdown requests when the cluster announces that it is stopping.
     pub(crate) fn on_stop(&mut self, io: &mut Io) -> Vec<Completed> {
-        let stops = |pending: &Pending| {
-            matches!(pending.body, Body::Plain(Request::Shutdown | Request::ShutdownUnsaved(_)))
-        };
-        let ids = self.pending.iter().filter(|(_, pending)| stops(pending)).map(|(id, _)| *id);
+        let ids =
+            self.pending.iter().filter(|(_, pending)| pending.is_shutdown()).map(|(id, _)| *id);
         let ids: Vec<RequestId> = ids.collect();
         ids.into_iter().filter_map(|id| self.complete(io, id, Ok(Response::Done))).collect()
     }
@@ -1028,6 +1029,10 @@ impl Pending {
                     | Op::Copy { .. }
             )
         )
+    }
+
+    fn is_shutdown(&self) -> bool {
+        matches!(self.body, Body::Plain(Request::Shutdown | Request::ShutdownUnsaved(_)))
     }
 
     /// Whether `Busy` may be returned to the caller. The caller then compacts the affected slot (a
