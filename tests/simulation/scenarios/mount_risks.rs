@@ -15,7 +15,7 @@ use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::page_cache::jobs::{create_with, open, run_job};
 use super::patience::quiet_plan;
-use crate::calls::{name, read};
+use crate::calls::{create, read};
 use crate::plan::{Fault, LEADER};
 use crate::run::Run;
 use crate::with_seeds;
@@ -70,13 +70,14 @@ impl Scene {
 
     fn write_new_file(&mut self) {
         self.file = run_job(&mut self.run, self.worker, async |kernel| {
-            let ino = kernel.make(ROOT, &name("new"), NewKind::File).await;
-            let file = kernel.open(ino, O_WRONLY).await?;
+            // With this choice, the kernel uses `O_CREAT`, which brings a write delegation.
+            kernel.call(create(ROOT, "new", NewKind::File, 0), 2).await?;
+            let file = open(&kernel, "new", O_WRONLY).await?;
             // A mount buffers nothing until its first write has reserved space.
             kernel.write(file, WriteAt::Offset(0), Bytes::from(OLD)).await?;
             kernel.sync(file).await?;
             kernel.write(file, WriteAt::Offset(0), Bytes::from(NEW)).await?;
-            kernel.close(file).await.map(|()| ino)
+            kernel.close(file).await.map(|()| file.ino)
         });
     }
 
@@ -193,6 +194,7 @@ fn worker_that_returns_is_named_exactly_if_it_has_lost_changes() {
             }
             scene.run.world.pause(scene.worker);
             let has_result = scene.has_result();
+            assert_eq!(has_result, is_synced);
             scene.run.world.resume(scene.worker);
             scene.run.run_for(25 * SECOND);
 
