@@ -41,11 +41,13 @@ impl Operator {
             }
             Stop::Command => assert_eq!(self.run_shutdown_command(), Ok(())),
         }
+        self.await_exit();
+
         let is_partial = is_overdue && matches!(stop, Stop::Signals);
         if !is_partial {
             self.expect_content(&name, bytes);
+            self.history = vec![self.site.savers.files.clone()];
         }
-        self.await_exit();
 
         self.site.planned_resumption = None;
         if self.site.world.processes.contains_key(&mount) {
