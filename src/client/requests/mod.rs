@@ -485,7 +485,7 @@ impl Requests {
         }
 
         let status = match pending.last_failure {
-            // The caller goes on waiting for the final save, even if the last attempt was cut short.
+            // The caller keeps waiting for the final save, even if the last attempt was cut short.
             _ if pending.is_shutdown() && pending.busy > 0 => Status::Busy,
             _ if pending.uncertain || pending.sent.is_some() => Status::TimedOut,
             status @ (Status::TimedOut

@@ -470,7 +470,7 @@ pub struct Manifest {
     /// List objects with an entry for each `.snap` that has no snapshots, or has attributes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub emptied: Vec<ObjectName>,
-    /// The objects of the [`super::fork_map::ForkMap`]. Releases up to 0.6.0 did not record it.
+    /// The objects of the map of forks. Releases up to 0.6.0 did not record it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forks: Vec<ObjectName>,
     /// In an automatic save, what its cluster has started from.
