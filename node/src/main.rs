@@ -19,6 +19,7 @@ mod notify;
 const SAVES_HEADROOM_MIN: u64 = 512 << 20;
 
 fn main() -> ExitCode {
+    dfs_runtime::internal::set_commit(dfs_commit::commit!());
     dfs_runtime::net::name_service::use_built_in_sources();
     dfs_runtime::man_pages::write_if_asked(args::command);
     let (args, extras) = match internal::parse(std::env::args_os().collect()) {

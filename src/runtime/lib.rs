@@ -53,5 +53,5 @@ pub mod internal {
     };
     pub use crate::own_description::own_description;
     pub use crate::own_hosts::{own_hosts, own_machine};
-    pub use crate::version::{expose_version, version_text};
+    pub use crate::version::{expose_version, set_commit, version_text};
 }

@@ -24,6 +24,7 @@ const DRIVERS: &[&str] = &[
     "src/cli/",
     "src/client/blocking/",
     "src/client/driver/",
+    "src/commit/",
     "src/python/",
     "src/runtime/",
     "node/src/args.rs",

@@ -22,6 +22,21 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn programs_that_are_built_in_a_clone_name_their_commit() {
+    require!(Git);
+    let mut git = Command::new("git");
+    git.args(["rev-parse", "--show-prefix"]).current_dir(dfs_test_support::workspace_root());
+    let is_clone = git.output().unwrap().stdout == b"\n";
+
+    let versions = ["dfs", "dfs-node", "dfs-mount"].map(|name| {
+        let line = dfs_test_support::run(name, &["--version"], None).text();
+        line.strip_prefix(name).unwrap().to_string()
+    });
+    assert!(versions.iter().all(|version| *version == versions[0]), "{versions:?}");
+    assert!(!is_clone || versions[0].contains(", commit "), "{versions:?}");
+}
+
+#[test]
 fn script_uses_one_session_and_stops_on_error() {
     let cluster = Cluster::start(1);
     let local = cluster.temp.file("a file", b"content\n");
