@@ -20,6 +20,7 @@ mod quarantine;
 mod repair;
 mod roster;
 mod shrinking;
+mod stack;
 mod stopping;
 mod untrusted_peers;
 mod uploads;

@@ -35,7 +35,10 @@ impl Undo {
     pub(super) fn maybe_inject_panic(&mut self) {
         #[cfg(test)]
         if let Some(left) = &mut self.panics_after {
-            assert!(*left > 0, "injected panic");
+            if *left == 0 {
+                // Most entries of most tests get here, so skip the hook and its backtrace.
+                std::panic::resume_unwind(Box::new("injected panic"));
+            }
             *left -= 1;
         }
     }

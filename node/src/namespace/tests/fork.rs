@@ -372,9 +372,8 @@ fn fork_of_fork_takes_one_log_entry_and_one_inode() {
 
 #[test]
 fn subtree_depth_is_limited() {
-    // Run with a 1.5 MiB stack. That leaves a margin, because a node embedded in a mount process
-    // has a 2 MiB stack.
-    let thread = std::thread::Builder::new().stack_size(3 << 19);
+    // Unit tests are not optimized. node/tests/cluster/stack.rs checks the stack of a real build.
+    let thread = std::thread::Builder::new().stack_size(16 << 20);
     thread.spawn(fork_and_measure_deep_subtrees).unwrap().join().unwrap();
 }
 
