@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dfs_test_support::http::{get, http_address};
 use dfs_test_support::{
-    Cluster, Node, StartingNode, dfs_with, free_port, random_bytes, wait_until,
+    Cluster, Node, Options, StartingNode, TempDir, dfs_with, free_port, random_bytes, wait_until,
 };
 use serde_json::Value;
 
@@ -66,6 +66,28 @@ fn status_warns_about_critical_host() {
     wait_for_status(&cluster, "the warning", |status| {
         problem(status, "HOST_RISK").is_some_and(|text| text.contains("127.0.0.1"))
     });
+}
+
+#[test]
+fn save_warns_that_it_may_not_fit_once_a_node_is_gone_for_good() {
+    let start =
+        |count| Cluster::start_with(count, Options { memory: "32MiB", ..Options::default() });
+    let (mut cluster, temp) = (start(4), TempDir::new());
+    let saves = temp.path().to_str().unwrap();
+    for seed in 0..21 {
+        cluster.dfs_input(&["put", "-", &format!("/{seed}")], &random_bytes(seed, MIB)).ok();
+    }
+
+    cluster.nodes[3].kill();
+    wait_for_status(&cluster, "a dead node", |status| problem(status, "NODE_DOWN").is_some());
+    let saved = cluster.dfs(&["save", saves]).text();
+    assert!(!saved.contains("may not fit"), "{saved}");
+
+    cluster.dfs_ok(&["drain", &cluster.nodes[3].address]);
+    let saved = cluster.dfs(&["save", saves]).text();
+    assert!(saved.contains("may not fit") && saved.contains("room for 16.0MiB"), "{saved}");
+    let refusal = start(3).dfs(&["restore", saves]).failed();
+    assert!(refusal.contains("needs"), "{refusal}");
 }
 
 #[test]

@@ -146,7 +146,8 @@ impl Job<'_> {
     fn attempt(&self) -> Result<Saved, AttemptError> {
         let Job { store, path, options, repository, cluster, .. } = self;
         let time = repository::now_after(options.previous.map_or("", |save| &save.name));
-        let (space, map) = (store.space()?, store.map()?);
+        let space = store.space()?;
+        let map = fit::expected_map(store.map()?, &cluster.report.members);
         // Taking the snapshot can be slow, so do it before creating the `WorkDir`. Other commands
         // delete a `WorkDir` whose heartbeat stops.
         let snapshot = match options.live {

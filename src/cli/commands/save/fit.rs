@@ -1,9 +1,10 @@
 //! Estimates whether a save would fit into its cluster again, while the files are still in memory.
 
 use dfs_client::Space;
-use dfs_proto::cluster::capacity::overwrite_headroom;
-use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::cluster::capacity::{capacity, overwrite_headroom};
+use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::types::Replicas;
+use dfs_proto::wire::message::MemberReport;
 
 use super::check::{self, Depth, Summary};
 use super::fork_map::ForkMap;
@@ -46,8 +47,10 @@ pub fn warning(
     if save.flaw.is_some() {
         let summary = check::check(&mut packs, &save.top, &snapshots, "", Depth::Existence);
         let bytes = data_bytes(&summary, Replicas::default(), map).saturating_sub(saving);
-        if bytes > space.capacity {
-            return Some(warn(size_text(bytes), size_text(space.capacity)));
+        // A cluster that has shrunk can hold more than it would accept, and `space` hides that.
+        let room = space.capacity.min(capacity(map));
+        if bytes > room {
+            return Some(warn(size_text(bytes), size_text(room)));
         }
     }
 
@@ -70,6 +73,16 @@ pub fn warning(
     let inodes_max = space.inodes + free / inode_bytes;
     let fits = inodes <= inodes_max + overwrite_headroom(space.capacity) / inode_bytes;
     (!fits).then(|| warn(format!("{inodes} inodes"), inodes_max.to_string()))
+}
+
+/// The map once absent members are back. The leader does not report those that are gone for good.
+pub fn expected_map(mut map: ClusterMap, reported: &[MemberReport]) -> ClusterMap {
+    for member in &mut map.members {
+        if reported.iter().any(|report| report.member.id == member.id) {
+            member.state = MemberState::Live;
+        }
+    }
+    map
 }
 
 #[cfg(test)]
