@@ -238,17 +238,27 @@ fn p10_panicking_operation_is_skipped() {
     let other = Mount::new(&cluster);
     let error = cluster.dfs(&["mkdir", "/dfs-test-panic"]).failed();
     assert!(error.contains("internal error"), "{error}");
-    // The mount acknowledges these changes locally and flushes them as one batch.
-    let directory = one.path().join("own");
-    fs::create_dir(&directory).unwrap();
-    for name in ["before", "dfs-test-panic", "after"] {
-        fs::write(directory.join(name), name).unwrap();
-    }
-    assert_eq!(fs::read_to_string(other.path().join("own/before")).unwrap(), "before");
-    assert_eq!(fs::read_to_string(other.path().join("own/after")).unwrap(), "after");
-    assert!(!other.path().join("own/dfs-test-panic").exists());
-    // Old 32-bit applications cannot handle inode numbers wider than 32 bits.
-    assert!(fs::metadata(directory.join("after")).unwrap().ino() >> 32 == 0);
+
+    // With a delegation, the mount acknowledges these changes locally and flushes them as one
+    // batch. Just after the halt, it may have none, and then the call itself fails.
+    let mut round = 0;
+    wait_until(Duration::from_secs(60), "a batch has the failing change", || {
+        round += 1;
+        let [own, seen] = [&one, &other].map(|mount| mount.path().join(round.to_string()));
+        fs::create_dir(&own).unwrap();
+        fs::write(own.join("before"), "before").unwrap();
+        let failing = fs::write(own.join("dfs-test-panic"), "lost").map_err(|it| it.raw_os_error());
+        fs::write(own.join("after"), "after").unwrap();
+
+        assert!(matches!(failing, Ok(()) | Err(Some(libc::EIO))), "{failing:?}");
+        assert_eq!(fs::read_to_string(seen.join("before")).unwrap(), "before");
+        assert_eq!(fs::read_to_string(seen.join("after")).unwrap(), "after");
+        assert!(!seen.join("dfs-test-panic").exists());
+        // Old 32-bit applications cannot handle inode numbers wider than 32 bits.
+        assert!(fs::metadata(own.join("after")).unwrap().ino() >> 32 == 0);
+        failing.is_ok()
+    });
+
     assert!(cluster.nodes.iter_mut().all(|node| node.is_running()));
     let problems = cluster.dfs_json(&["status"])["problems"].to_string();
     assert!(problems.contains("CHANGE_SKIPPED"), "{problems}");
