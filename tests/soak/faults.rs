@@ -10,7 +10,7 @@ use crate::cluster::{Cluster, MOUNTS, NODES};
 use crate::monitor::{Run, Window};
 use crate::network::Host;
 
-/// How long a mount, or the whole network, is away.
+/// How long a mount, or the whole network, is away. Outages take these lengths in turn.
 const OUTAGE_SECONDS: [u64; 3] = [5, 15, 60];
 /// Duration range of other faults, in milliseconds. The maximum exceeds the lease, the election
 /// timeout and the failure detection timeout.
@@ -22,16 +22,20 @@ const LOSS_PERCENT: u32 = 20;
 const PAUSE_MS: Range<u64> = 300..2_000;
 
 /// Faults are drawn like cards from a shuffled deck. This lists each kind and its number of cards.
-/// "stop" is a suspension, and "cut" is a network partition.
-const DECK: [(&str, usize); 8] = [
+/// "stop" is a suspension, and "cut" is a network partition. Both hit a node, unless they name
+/// something else.
+const DECK: [(&str, usize); 11] = [
     ("kill", 3),
     ("stop", 2),
     ("cut", 2),
     ("cut one way", 2),
     ("cut from some", 2),
     ("loss", 1),
-    ("outage", 2),
-    ("slow or stalled", 2),
+    ("slow", 1),
+    ("stall", 1),
+    ("stop mount", 1),
+    ("cut mount", 1),
+    ("cut all", 1),
 ];
 
 const NONE: &str = "none";
@@ -50,6 +54,8 @@ pub struct Faults {
     deck: Vec<&'static str>,
     /// Restricts the kinds of fault. Empty allows all.
     only: Vec<String>,
+    /// Selects the next of [`OUTAGE_SECONDS`].
+    outage_turn: usize,
     pub windows: Vec<Window>,
 }
 
@@ -61,25 +67,36 @@ impl Faults {
                 "there is no fault {kind:?}; there are {DECK:?} and {NONE:?}"
             );
         }
-        Faults { random: Random::new(seed), deck: Vec::new(), only, windows: Vec::new() }
+        let outage_turn = seed as usize % OUTAGE_SECONDS.len();
+        let random = Random::new(seed);
+        Faults { random, deck: Vec::new(), only, outage_turn, windows: Vec::new() }
     }
 
-    /// Draws the next kind of fault from a shuffled deck, so that a short soak sees most kinds. The
-    /// first one is a kill.
+    fn is_allowed(&self, kind: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|only| only == kind)
+    }
+
+    /// The allowed kinds of fault that have not been injected yet.
+    pub fn missing_kinds(&self) -> Vec<&'static str> {
+        let has_run = |kind| self.windows.iter().any(|window| window.kind == kind);
+        let kinds = DECK.iter().map(|&(kind, _)| kind);
+        kinds.filter(|&kind| self.is_allowed(kind) && !has_run(kind)).collect()
+    }
+
+    /// Draws the next kind of fault. The first deck has one card of each kind.
     fn draw(&mut self) -> &'static str {
         if self.deck.is_empty() {
-            let mut deck: Vec<_> =
-                DECK.iter().flat_map(|&(kind, count)| std::iter::repeat_n(kind, count)).collect();
+            let mut deck = self.missing_kinds();
+            if deck.is_empty() {
+                let cards = DECK.iter().flat_map(|&(kind, count)| std::iter::repeat_n(kind, count));
+                deck.extend(cards.filter(|kind| self.is_allowed(kind)));
+            }
             for at in (1..deck.len()).rev() {
                 deck.swap(at, self.random.below(at as u64 + 1) as usize);
             }
-            let last = deck.len() - 1;
-            let kill = deck.iter().position(|&kind| kind == "kill").expect("in the deck");
-            deck.swap(kill, last);
-            deck.retain(|kind| self.only.is_empty() || self.only.iter().any(|only| only == kind));
-            self.deck = if deck.is_empty() { vec![NONE] } else { deck };
+            self.deck = deck;
         }
-        self.deck.pop().expect("filled above")
+        self.deck.pop().unwrap_or(NONE)
     }
 
     fn between(&mut self, millis: Range<u64>) -> Duration {
@@ -100,9 +117,9 @@ impl Faults {
             "kill" => self.kill(run, cluster),
             "stop" => self.stop(run, cluster),
             "loss" => self.lose_packets(run, cluster),
-            "outage" => self.outage(run, cluster),
+            "stop mount" | "cut mount" | "cut all" => self.outage(run, cluster, kind),
             NONE => {}
-            "slow or stalled" => self.slow(run, cluster),
+            "slow" | "stall" => self.slow(run, cluster, kind),
             cut => self.partition(run, cluster, cut),
         }
         if let Err(error) = cluster.wait_until_recovered() {
@@ -171,18 +188,18 @@ impl Faults {
     }
 
     /// Stops a mount, or cuts off its machine, or cuts off all machines from one another.
-    fn outage(&mut self, run: &Run, cluster: &mut Cluster) {
-        let seconds = OUTAGE_SECONDS[self.random.below(OUTAGE_SECONDS.len() as u64) as usize];
-        let duration = Duration::from_secs(seconds);
+    fn outage(&mut self, run: &Run, cluster: &mut Cluster, kind: &str) {
+        let duration = Duration::from_secs(OUTAGE_SECONDS[self.outage_turn]);
+        self.outage_turn = (self.outage_turn + 1) % OUTAGE_SECONDS.len();
         let mount = self.random.below(MOUNTS as u64) as usize;
         run.begin_outage(duration);
 
-        match self.random.below(3) {
-            0 => {
+        match kind {
+            "stop mount" => {
                 run.log(&format!("mount {mount} is stopped for {duration:?}"));
                 cluster.mounts[mount].signal(libc::SIGSTOP);
             }
-            1 => {
+            "cut mount" => {
                 run.log(&format!("mount {mount} is cut off for {duration:?}"));
                 let host = cluster.mount_host(mount);
                 (0..NODES)
@@ -217,7 +234,7 @@ impl Faults {
     }
 
     /// Delays or stalls the connections to a node that is behind a proxy.
-    fn slow(&mut self, run: &Run, cluster: &mut Cluster) {
+    fn slow(&mut self, run: &Run, cluster: &mut Cluster, kind: &str) {
         let with_proxy: Vec<usize> =
             (0..NODES).filter(|&node| cluster.machines[node].proxy.is_some()).collect();
         let any = with_proxy[self.random.below(with_proxy.len() as u64) as usize];
@@ -226,7 +243,7 @@ impl Faults {
         let duration = self.between(FAULT_MS);
         let delay = self.between(5..50);
         let proxy = cluster.machines[victim].proxy.as_ref().expect("the victim has a proxy");
-        if self.random.chance(1, 2) {
+        if kind == "slow" {
             run.log(&format!(
                 "connections to node {victim} are delayed by {delay:?} for {duration:?}"
             ));

@@ -6,6 +6,7 @@
 //!
 //!     DFS_SOAK_SECONDS=3600 cargo test --release --test soak p4 -- --nocapture
 //!
+//! - `DFS_SOAK_SECONDS=n` is the minimum duration. Every kind of fault runs at least once.
 //! - `DFS_SOAK_SEED=n` selects another sequence of faults.
 //! - `DFS_SOAK_FAULTS=loss,kill` restricts the kinds of fault; `none` disables them.
 //! - `DFS_SOAK_LOGS=DIRECTORY` keeps all logs after a failure.
@@ -43,22 +44,21 @@ use monitor::{PROGRAM_TIMEOUT, Run};
 use network::SoakLock;
 use workload::Load;
 
-/// Duration of the test if `DFS_SOAK_SECONDS` is not set.
-const DEFAULT_SECONDS: u64 = 40;
 /// Fault-free period at the start, as a latency baseline.
 const BASELINE_PERIOD: Duration = Duration::from_secs(4);
+
 #[test]
 fn p4_p5_p6_workloads_survive_node_and_network_faults() {
     require!(Fuse, NetworkNamespaces, Fio, Git, Ip, Nft, Sqlite);
-    let seconds = env_number("DFS_SOAK_SECONDS").unwrap_or(DEFAULT_SECONDS);
+    let length = env_number("DFS_SOAK_SECONDS").map(Duration::from_secs);
     let seed = env_number("DFS_SOAK_SEED").unwrap_or(1);
-    println!("DFS_SOAK_SECONDS={seconds} DFS_SOAK_SEED={seed}");
+    println!("DFS_SOAK_SEED={seed}");
     // Build the binaries before taking the lock.
     program("dfs-node");
     let lock = SoakLock::take();
     let mut random = Random::new(seed);
     let mut cluster = Cluster::start(&choose_proxied(&mut random));
-    soak(&mut cluster, Duration::from_secs(seconds), &mut random);
+    soak(&mut cluster, length.unwrap_or_default(), &mut random);
     cluster.end();
     wait_until(Duration::from_secs(5), "no namespace is left", || {
         network::left_behind().is_empty()
@@ -77,7 +77,8 @@ fn choose_proxied(random: &mut Random) -> Vec<usize> {
     chosen
 }
 
-/// Runs the workloads under faults until time is up or something fails, then verifies the results.
+/// Runs the workloads under every kind of fault, and for at least `length`, unless something fails.
+/// Then verifies the results.
 fn soak(cluster: &mut Cluster, length: Duration, random: &mut Random) {
     cluster.wait_until_recovered().expect("the cluster forms");
     let mounts: Vec<PathBuf> =
@@ -89,16 +90,26 @@ fn soak(cluster: &mut Cluster, length: Duration, random: &mut Random) {
     let only = only.split(',').filter(|kind| !kind.is_empty()).map(str::to_string).collect();
     let mut faults = Faults::new(random.next(), only);
     watch_for_hangs(&run);
+
     std::thread::sleep(BASELINE_PERIOD);
-    while !run.is_over() && run.now() < length.as_nanos() as u64 {
+    let is_finished = |faults: &Faults| {
+        faults.missing_kinds().is_empty() && run.now() >= length.as_nanos() as u64
+    };
+    while !run.is_over() && !is_finished(&faults) {
         faults.inject_one(&run, cluster);
     }
+    let missing = faults.missing_kinds();
+    if !missing.is_empty() {
+        run.fail(format!("these faults have not run: {missing:?}"));
+    }
+
     run.log("the load ends");
     run.end();
     if !wait_for_end(&run, &load, &programs) {
         // Hung calls return only when their mount exits. The panic tears the cluster down.
         give_up(&run);
     }
+
     programs.verify(&run, &mounts[1]);
     load.verify(&run, &mounts[0]);
     compare(&run, &mounts);
