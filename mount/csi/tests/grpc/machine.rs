@@ -9,7 +9,9 @@ use std::process::Command;
 use std::{fs, io};
 
 use dfs_runtime::mountinfo::{self, MountEntry};
-use dfs_test_support::{Cluster, KillOnDrop, TempDir, command, send_signal, wait_child};
+use dfs_test_support::{
+    Cluster, KillOnDrop, TempDir, command, send_signal, wait_child, workspace_root,
+};
 use rustix::mount::{
     MountFlags, MountPropagationFlags as Propagation, UnmountFlags, mount, mount_change, unmount,
 };
@@ -19,6 +21,7 @@ use crate::requests::publish;
 
 pub struct Machine {
     mount: Option<KillOnDrop>,
+    mount_arguments: &'static [&'static str],
     pub driver: Driver,
     temp: TempDir,
 }
@@ -32,8 +35,21 @@ pub fn deploy() -> (Cluster, Driver, Machine) {
 }
 
 impl Machine {
+    /// Has the chart's timeouts: the defaults of `dfs-mount`, and the driver's from its template.
     pub fn new(cluster: &Cluster) -> Machine {
+        let template = workspace_root().join("examples/deploy/chart/templates/csi-node.yaml");
+        let template = fs::read_to_string(template).unwrap();
+        let timeout = template.split_whitespace().find(|word| word.starts_with("--timeout="));
+
+        let mut machine = Machine::without_mount(&[timeout.unwrap()]);
+        machine.start_mount(cluster);
+        machine
+    }
+
+    /// For tests that would otherwise wait out the mount's timeouts several times.
+    pub fn with_short_timeouts(cluster: &Cluster) -> Machine {
         let mut machine = Machine::without_mount(&[]);
+        machine.mount_arguments = &["-o", "op_timeout=10s,revoke_after=4s"];
         machine.start_mount(cluster);
         machine
     }
@@ -57,7 +73,7 @@ impl Machine {
             command.arg("--mount").arg(temp.path().join("dfs/mnt"));
             in_container(command, move || mount_change(&dfs, Propagation::DOWNSTREAM))
         });
-        Machine { mount: None, driver, temp }
+        Machine { mount: None, mount_arguments: &[], driver, temp }
     }
 
     pub fn mount_point(&self) -> PathBuf {
@@ -68,7 +84,7 @@ impl Machine {
         let _ = fs::create_dir(self.mount_point());
         let mut command = command("dfs-mount");
         command.args(["-f", "-o", "allow_other,keep_submounts,max_replicas=2"]);
-        command.args(["-o", "op_timeout=10s,revoke_after=4s"]);
+        command.args(self.mount_arguments);
         command.args(["--nodes", &cluster.addresses()]).arg(self.mount_point());
         command.stderr(fs::File::create(self.temp.path().join("log")).unwrap());
         let pods = c_path(self.temp.path().join("pods"));

@@ -106,6 +106,23 @@ fn stat_in_an_outage_lets_the_kubelet_unmount() {
 }
 
 #[test]
+fn pod_can_be_deleted_in_an_outage_and_keeps_its_writes() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    Driver::controller(&cluster.addresses()).ok(create("a"));
+    let machine = Machine::new(&cluster);
+    let target = machine.publish("a");
+    fs::write(target.join("file"), "data").unwrap();
+
+    cluster.nodes[0].pause();
+    machine.driver.retry(&unpublish("a", &target)).unwrap();
+    assert!(mounts_on(&target).is_empty());
+
+    cluster.nodes[0].resume();
+    assert_eq!(cluster.dfs_ok(&["cat", "/csi/volumes/a/data/file"]), b"data");
+}
+
+#[test]
 fn unpublishing_flushes_closed_files() {
     require!(Fuse);
     let (cluster, controller, machine) = deploy();
@@ -258,7 +275,9 @@ fn deep_volume_does_not_block_restoring_the_others() {
 #[test]
 fn write_error_is_reported_only_in_its_volume() {
     require!(Fuse);
-    let (cluster, controller, machine) = deploy();
+    let cluster = Cluster::start(3);
+    let controller = Driver::controller(&cluster.addresses());
+    let machine = Machine::with_short_timeouts(&cluster);
     let [a, b, clean] = ["a", "b", "clean"].map(|id| {
         controller.ok(create(id));
         machine.publish(id)
