@@ -28,6 +28,7 @@ use crate::world::process::Program;
 use crate::world::{Death, MILLISECOND, Notification, SECOND, World};
 use checks::{Checks, Expected, corrupt_replica, unplaceable_chunks, why_not_converged};
 use coverage::Coverage;
+use downtime::Downtime;
 use faults::attrition::Attrition;
 use fsck_probe::FsckProbe;
 use panics::catch_panic;
@@ -37,6 +38,7 @@ mod actors;
 mod calls;
 pub mod checks;
 pub mod coverage;
+mod downtime;
 pub mod faults;
 mod fsck_probe;
 pub mod panics;
@@ -109,6 +111,7 @@ pub struct Run {
     started: BTreeMap<(Pid, u64), u64>,
     /// When each paused process last resumed.
     resumed_at: BTreeMap<Pid, u64>,
+    downtime: Downtime,
     /// Sessions of clients that died. Nodes keep their uploaded chunks until the sessions end.
     pub killed_sessions: BTreeSet<SessionId>,
     /// Sessions of running clients that the cluster evicted. Their unsynced data is lost.
@@ -187,6 +190,7 @@ impl Run {
             sent: 0,
             started: Default::default(),
             resumed_at: BTreeMap::new(),
+            downtime: Downtime::default(),
             killed_sessions: BTreeSet::new(),
             evicted_sessions: BTreeSet::new(),
             attrition: Attrition::default(),
@@ -256,6 +260,7 @@ impl Run {
             self.checks.check_accepted_stores(&self.world);
         }
         if self.checks.terms() > terms {
+            self.downtime.on_new_leader();
             self.on_new_leader();
         }
         self.process_notifications();
@@ -356,7 +361,7 @@ impl Run {
             return;
         }
         self.detect_evictions();
-        let patience = self.patience();
+        let excused = self.downtime.within(began..self.world.now).min(self.patience());
         let Some(workload) = &mut self.workload else { return };
         // A call may take longer if its process was stopped meanwhile.
         if self.resumed_at.get(&client).is_none_or(|woke| *woke < began) {
@@ -368,14 +373,15 @@ impl Run {
             if self.plan.mounts && result.is_err() {
                 requests += self.plan.write_max.div_ceil(4096);
             }
-            let limit = requests * limits::OP_TIMEOUT.as_nanos() as u64 + patience;
+            let limit = requests * limits::OP_TIMEOUT.as_nanos() as u64 + excused;
             // During an outage, a system call can use up all of these timeouts. Allow for the drift
             // of the client's clock, and for the kernel's delays between requests.
             let limit = limit * 1_000_000 / (1_000_000 - self.plan.drift_ppm) + 100 * MILLISECOND;
             assert!(
                 took <= limit,
-                "call {token} of {client} took {} ms: {result:?}",
-                took / MILLISECOND
+                "call {token} of {client} took {} ms, of which outages excuse {} ms: {result:?}",
+                took / MILLISECOND,
+                excused / MILLISECOND
             );
         }
         if token >= trees::TOKENS {
@@ -387,7 +393,7 @@ impl Run {
         }
     }
 
-    /// How much longer than with short times a call may wait for the cluster or a silent client.
+    /// The most that outages can add to the duration of a call.
     fn patience(&self) -> u64 {
         let has_faults = !self.plan.faults.is_empty() || self.plan.attrition;
         let is_patient = has_faults && self.world.op_timeout.is_none();
@@ -404,13 +410,18 @@ impl Run {
                 // The fault may have been ended early.
                 if let Some(fault) = self.active_faults.remove(&number) {
                     self.end(&fault);
+                    self.update_downtime();
                 }
             }
             Timer::Resume(pid) => {
                 self.resumed_at.insert(pid, self.world.now);
                 self.world.resume(pid);
+                self.update_downtime();
             }
-            Timer::Restart(host) => self.restart(host),
+            Timer::Restart(host) => {
+                self.update_downtime();
+                self.restart(host);
+            }
             Timer::Act(actor) => self.act(actor),
             Timer::ActOnTrees(client) => self.act_on_trees(client),
             Timer::Attrition if self.working => {
@@ -479,6 +490,7 @@ impl Run {
     fn kill_client(&mut self, client: usize, restart_after: u64) {
         let Some(pid) = self.clients[client].take() else { return };
         self.killed_sessions.extend(self.world.session_of(pid));
+        self.record_exit(pid);
         self.world.kill(pid, Death::Killed);
         self.started.retain(|(of, _), _| *of != pid);
         if let Some(workload) = &mut self.workload {

@@ -202,6 +202,10 @@ impl Network {
         !(self.is_blocked(from, to) || size > 1400 && (is_limited(from) || is_limited(to)))
     }
 
+    pub fn blocked_routes(&self) -> impl Iterator<Item = [Host; 2]> {
+        self.blocked.keys().map(|&(from, to)| [from, to])
+    }
+
     pub fn block(&mut self, from: Host, to: Host) {
         *self.blocked.entry((from, to)).or_default() += 1;
     }

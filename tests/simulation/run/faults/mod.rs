@@ -91,6 +91,8 @@ impl Run {
         if self.world.log {
             eprintln!("{:>13} FAULT {fault:?}", self.world.now);
         }
+
+        self.update_downtime();
         match &fault {
             Fault::Crash { host, death, restart_after } => {
                 match host.checked_sub(self.plan.nodes.len()) {
@@ -172,6 +174,7 @@ impl Run {
             }
             Fault::Upgrade { stragglers } => self.continue_upgrade(*stragglers),
         }
+        self.update_downtime();
     }
 
     pub(super) fn end(&mut self, fault: &Fault) {
