@@ -114,7 +114,7 @@ fn injected_claims_believed() {
 #[test]
 fn injected_orders_sent_once() {
     let run = |seed, bug| run_with_data_nodes(seed, Some(bug));
-    assert_caught(run, InjectedBug::OrdersSentOnce, 52, MISSING_REPLICAS);
+    assert_caught(run, InjectedBug::OrdersSentOnce, 27, MISSING_REPLICAS);
 }
 
 #[test]
