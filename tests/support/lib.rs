@@ -41,8 +41,8 @@ pub fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     first..first + env_number("DFS_SEEDS").unwrap_or(default.end - default.start)
 }
 
-/// How many seeds a randomized test runs: `DFS_SEEDS` if that is set, `wide` with `DFS_SWEEP=1` as
-/// in CI, and otherwise a sample.
+/// How many seeds a randomized test runs: `DFS_SEEDS` if that is set, `wide` with `DFS_SWEEP=1`,
+/// and otherwise a sample.
 pub fn seed_count(wide: u64) -> u64 {
     let sample = wide.div_ceil(8).max(wide.min(3));
     env_number("DFS_SEEDS").unwrap_or(if is_sweep() { wide } else { sample })
