@@ -41,7 +41,9 @@ if [[ ! -d $programs ]]; then
     echo "building $name" >&2
     (
         cd "$sources"
-        CARGO_INCREMENTAL=0 cargo build --quiet --locked --bins --target-dir "$build" >&2
+        # Optimizing the large crates would take longer than the tests that use these programs.
+        CARGO_INCREMENTAL=0 cargo build --quiet --locked --bins --target-dir "$build" \
+            --config=profile.dev.package.dfs-{client,mount,node}.opt-level=0 >&2
     )
     mv "$build"/debug/{dfs,dfs-node,dfs-mount} "$build/programs"
     mv -T "$build/programs" "$programs"

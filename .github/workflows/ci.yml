@@ -6,18 +6,24 @@ on:
     branches: [main]
     tags: ["v*"]
   pull_request:
+  # These two start the deep run instead of the gate.
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
+    env:
+      IS_DEEP: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     # .ci/run needs root, and Debian's packages, such as User-Mode Linux. This image is Debian 12
     # with cargo on PATH. Its version is fixed, because each release of Rust adds lints.
     container:
@@ -31,7 +37,7 @@ jobs:
           fetch-depth: 0 # The rolling upgrade builds the last release.
           persist-credentials: false
 
-      # The scripts install Helm and actionlint with it.
+      # The scripts install nextest, Helm and actionlint with it.
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -47,7 +53,31 @@ jobs:
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
 
-      - run: .ci/run
+      # Cargo rebuilds the workspace's own crates anyway, because a checkout has new mtimes. The
+      # key names what the dependencies, the tools, the guest image and the last release depend on.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            /usr/local/cargo/registry
+            target/debug
+            target/kernels
+            target/machines
+            target/releases
+            target/tools
+          key: >-
+            build-${{ env.IS_DEEP }}-${{ hashFiles('Cargo.*', 'mount/csi/Cargo.*', '.cargo/*',
+            '.ci/*', '.github/workflows/*', 'tests/machines/image', 'tests/releases.txt') }}
+
+      - if: env.IS_DEEP != 'true'
+        run: .ci/run
+      - if: env.IS_DEEP == 'true'
+        run: .ci/run deep
+
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs
+          path: target/ci
 
   advisories:
     runs-on: ubuntu-24.04

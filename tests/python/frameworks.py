@@ -1,4 +1,4 @@
-"""Checks that are too large for CI. Install PyTorch or `ray[data]`, and psutil, beside the wheel.
+"""Checks with PyTorch, Ray and many workers. frameworks.sh installs what they need, and runs all.
 
 Usage: python frameworks.py dataloader|checkpoint|ray|workers
 
