@@ -141,7 +141,7 @@ fn check_coverage(coverage: &Coverage) {
     }
 }
 
-/// All of these seeds with `DFS_SWEEP=1`, as in CI, and otherwise the last few.
+/// All of these seeds with `DFS_SWEEP=1`, and otherwise the last few.
 fn sample(seeds: &[u64]) -> impl Iterator<Item = u64> {
     seeds.iter().copied().rev().take(seed_count(seeds.len() as u64) as usize)
 }
