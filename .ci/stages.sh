@@ -87,7 +87,7 @@ stage_upgrade() {
         check tests/rolling_upgrade.sh "$old" target/debug
         check tests/replace_old_mount.sh "$old" target/debug
     elif (($? == 77)); then
-        echo "warning: skipped the rolling upgrade and the mount replacement" >&2
+        echo "skipped the rolling upgrade and the mount replacement" >&2
     else
         return 1
     fi
@@ -137,7 +137,7 @@ stage_machines() {
 
 stage_soak() {
     build_programs
-    check env "DFS_SOAK_SEED=$DFS_FRESH_SEED" tests/run --test soak --no-capture
+    check env "DFS_SOAK_SEED=$DFS_FRESH_SEED" tests/run --test soak -j1 --success-output immediate
 }
 
 stage_engines() {

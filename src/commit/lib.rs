@@ -22,7 +22,8 @@ pub fn commit(_: TokenStream) -> TokenStream {
         _ => Default::default(),
     };
 
-    // Cargo watches included files. Unused constants do not end up in the program.
+    // Cargo watches included files. Unused constants do not end up in the program. A commit goes
+    // unnoticed only if the branch was packed and the reflog is disabled.
     let include = |file| format!("const _: &[u8] = include_bytes!({file:?});");
     let includes = String::from_iter(files.iter().map(include));
     let code = format!("{{ {includes} option_env!(\"DFS_COMMIT\").unwrap_or({hash:?}) }}");

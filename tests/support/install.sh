@@ -48,7 +48,10 @@ install_test_packages() {
 # Makes `cargo-nextest` run a version that .config/nextest.toml accepts.
 install_nextest() {
     PATH=$nextest_prefix/bin:$PATH
-    if cargo-nextest nextest show-config version &>/dev/null; then return; fi
+    local status=0 too_old=92 not_found=127
+    cargo-nextest nextest show-config version &>/dev/null || status=$?
+    # Very old versions lack that command, and exit with 2.
+    if ((status != too_old && status != not_found && status != 2)); then return; fi
 
     echo "installing cargo-nextest into ${nextest_prefix#"$PWD"/}"
     if ! download_nextest; then
