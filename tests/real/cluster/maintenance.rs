@@ -74,9 +74,12 @@ fn save_warns_that_it_may_not_fit_once_a_node_is_gone_for_good() {
         |count| Cluster::start_with(count, Options { memory: "32MiB", ..Options::default() });
     let (mut cluster, temp) = (start(4), TempDir::new());
     let saves = temp.path().to_str().unwrap();
-    for seed in 0..21 {
-        cluster.dfs_input(&["put", "-", &format!("/{seed}")], &random_bytes(seed, MIB)).ok();
+    // Three nodes can barely hold these 21 MiB, and only in small chunks, which spread evenly.
+    let files = TempDir::new();
+    for seed in 0..21 * 16 {
+        files.file(&seed.to_string(), &random_bytes(seed, MIB / 16));
     }
+    cluster.dfs_ok(&["put", "-r", files.path().to_str().unwrap(), "/files"]);
 
     cluster.nodes[3].kill();
     wait_for_status(&cluster, "a dead node", |status| problem(status, "NODE_DOWN").is_some());
