@@ -52,7 +52,6 @@ stage_lint() {
     check cargo fmt "${csi[@]}" --check
     check .ci/check-features
     check .ci/lint-scripts
-    check tests/chart/lint.sh
     check cargo clippy --quiet --workspace --all-targets --keep-going -- -D warnings
     check cargo clippy --quiet --workspace --test soak --test status_page -- -D warnings
     check env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --workspace --no-deps --lib
@@ -76,8 +75,9 @@ stage_python() {
 stage_csi() {
     build_programs
     # Clippy compiles the driver and its tests. `cargo clippy` would check all dependencies again.
-    export RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
-    tests/run --workspace "${csi[@]}" --locked --target-dir target
+    check env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings \
+        tests/run --workspace "${csi[@]}" --locked --target-dir target
+    check tests/chart/lint.sh
 }
 
 stage_upgrade() {
