@@ -22,7 +22,7 @@ use dfs_proto::wire::frame::{self, Endpoints, FrameKind, HEADER_BYTES, Header, R
 use dfs_proto::wire::message::{Body, Notice, Request, Response};
 use dfs_proto::wire::namespace::QueryReply;
 use dfs_runtime::net::Net;
-use dfs_test_support::allocator;
+use dfs_test_support::{allocator, require};
 
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
@@ -462,6 +462,7 @@ fn many_stalled_readers_are_dropped_early() {
 
 #[test]
 fn connection_without_tcp_acks_times_out() {
+    require!(Root); // Recent kernels do not let other users filter a TCP socket.
     let mut server = Server::new();
     let (stream, link) = server.admit();
     cut_off(&stream);
