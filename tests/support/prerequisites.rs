@@ -115,7 +115,8 @@ pub fn should_skip(test: &str, prerequisites: &[Prerequisite]) -> bool {
         Missing::Package(name) if require_all => panic!("{test}: needs the package {name}"),
         Missing::Package(name) | Missing::Feature(name) => name,
     };
-    let missing: Vec<_> = prerequisites.iter().filter_map(|p| p.missing()).map(name).collect();
+    let mut missing: Vec<_> = prerequisites.iter().filter_map(|p| p.missing()).map(name).collect();
+    missing.dedup();
     if !missing.is_empty() {
         // libtest would capture `eprintln!`. A single write keeps parallel tests' lines intact.
         let line = format!("skipped: {test}: needs {}\n", missing.join(", "));
