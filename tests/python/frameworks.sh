@@ -10,6 +10,8 @@ install=(python3 -m pip --python "$environment/bin/python" install --quiet --no-
 "${install[@]}" torch==2.16.0 'ray[data]==2.61.0' fsspec psutil
 "${install[@]}" --force-reinstall --no-deps target/wheel/dfs-*.whl
 
+# Otherwise every worker would compile these large packages again.
+unset PYTHONDONTWRITEBYTECODE
 status=0
 for name in dataloader checkpoint ray workers; do
     # With only loopback, Ray cannot contact other hosts.
