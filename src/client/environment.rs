@@ -21,6 +21,9 @@ pub struct Environment {
     pub is_read_only: bool,
     /// Whether the client compresses the chunks that it uploads.
     pub compresses: bool,
+    /// Whether the client buffers only the data of open files. Changes of names and attributes then
+    /// go to the leader, and a mount commits a file when it is closed.
+    pub is_durable: bool,
     /// Whether a cluster that replaces this one restores its files. The client then gives up its
     /// cluster once that has lost its quorum to another, even if some members never respond again.
     pub cluster_has_saves: bool,

@@ -58,7 +58,7 @@ use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
 use crate::fs::mmap::shadow_pages::{ShadowPages, ShadowRestore};
 use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
 use crate::fs::requests::{
-    CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, WriteKind,
+    CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
 };
 use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
@@ -697,7 +697,14 @@ impl Fs {
             self.prepare_overlay(token, ino, range);
         }
         self.shadow_pages.locks.on_request(token, &request);
-        self.translator.on_request(token, context, request);
+        match request {
+            Request::Flush { ino, handle, key }
+                if self.environment.is_durable && self.shadow_pages.is_open_for_writing(handle) =>
+            {
+                self.translator.sync_and_close(Token(token), ino, handle, key)
+            }
+            _ => self.translator.on_request(token, context, request),
+        }
     }
 
     fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {

@@ -1,16 +1,20 @@
 //! Orders requests after the changes in the kernel's page cache that precede them.
 //! `mmap/barriers.rs` explains the cases.
 
+use std::collections::BTreeSet;
+
 use dfs_client::internal::{data_lifetime, request_write_if_unshared};
 use dfs_client::{Call, InjectedBug, Invalidation};
 use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::RenameMode;
 
 use super::Fs;
 use super::call_owner::CallOwner;
 use super::kernel_cache::{DrainScope, Timeout};
+use super::ledger::Entry;
 use super::mmap::barriers::{Blocked, Pending};
 use super::request_state::RequestState;
 use super::requests::{Reply, Request};
@@ -40,6 +44,11 @@ impl Fs {
         }
         if let Some(locked) = self.shadow_pages.locks.released_by(&pending.request) {
             pending.undrained = self.other_files_with_stores(now, locked);
+        } else if self.renamed_directories(&pending.request).next().is_some() {
+            let files = BTreeSet::from_iter(self.shadow_pages.mappable_files()).into_iter();
+            let dirty = files.filter(|ino| self.may_be_dirty(*ino));
+            let committed = dirty.filter(|ino| self.is_committed_by(&pending.request, *ino));
+            pending.undrained = committed.map(|ino| (ino, DrainScope::File)).collect();
         }
         let first = self.preceding_stores(now, &pending.request);
         if first.is_some() || !pending.undrained.is_empty() {
@@ -72,6 +81,25 @@ impl Fs {
         // close(2) does not wait for RELEASE, so the application takes the lock for released.
         let closes = self.barriers.requests().filter(|it| closed_file(&it.request) == Some(ino));
         closes.map(|close| close.token).filter(|close| *close < pending.token).max()
+    }
+
+    /// Whether the request renames a directory above the file, which commits its stores too.
+    pub(super) fn is_committed_by(&self, request: &Request, file: InodeId) -> bool {
+        let parents = &self.translator.losses.parents;
+        self.renamed_directories(request).any(|directory| parents.may_be_below(file, directory))
+    }
+
+    fn renamed_directories(&self, request: &Request) -> impl Iterator<Item = InodeId> {
+        let entries = match request {
+            Request::Rename { from_parent, from_name, to_parent, to_name, mode, .. } => [
+                Some(Entry::new(*from_parent, from_name)),
+                (*mode == RenameMode::Exchange).then(|| Entry::new(*to_parent, to_name)),
+            ],
+            _ => [None, None],
+        };
+        let parents = &self.translator.losses.parents;
+        let inos = entries.into_iter().filter_map(|entry| parents.inode_at(entry?));
+        inos.filter(|ino| parents.is_directory(*ino))
     }
 
     /// The files to drain before an exclusive lock on `locked` is released.

@@ -304,6 +304,7 @@ impl Fs {
             Request::SetLock { ino, lock, .. } => {
                 ino == file && lock.mode != Some(LockMode::Exclusive)
             }
+            Request::Rename { .. } => self.is_committed_by(request, file),
             Request::Copy { from, to, .. } => from.0 == file || to.0 == file,
             Request::Write { ino, .. }
             | Request::SetAttributes { ino, .. }

@@ -85,6 +85,10 @@ struct RawArgs {
     /// Store the data that this mount writes compressed (LZ4). Any mount can read it
     #[arg(long, overrides_with = "compress")]
     compress: bool,
+    /// Return from closing a written file, and from changing a name, only once that is replicated,
+    /// as on NFS. Finished work then survives the loss of this machine
+    #[arg(long, overrides_with = "durable")]
+    durable: bool,
     /// Bypass the kernel's caches, so that reads are exact even while another machine resizes the
     /// file. Small reads and stat are slower, and shared mappings need Linux 6.6
     #[arg(long, overrides_with = "nocache")]
@@ -208,7 +212,7 @@ const LONG_OPTIONS: [&str; 13] = [
 
 /// Likewise, for those without a value.
 const SWITCHES: &[&str] =
-    &["insecure", "keep_submounts", "keep-submounts", "noacl", "nocache", "replace"];
+    &["durable", "insecure", "keep_submounts", "keep-submounts", "noacl", "nocache", "replace"];
 
 /// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -373,6 +377,7 @@ pub(crate) struct ExtraArgs {
     pub max_replicas: Option<u8>,
     pub keep_submounts: bool,
     pub compress: bool,
+    pub durable: bool,
     pub nocache: bool,
     pub noacl: bool,
     pub read_ahead: Option<u64>,
@@ -399,6 +404,7 @@ pub(crate) fn parse_extra(
         max_replicas: raw.max_replicas,
         keep_submounts: raw.keep_submounts,
         compress: raw.compress,
+        durable: raw.durable,
         nocache: raw.nocache,
         noacl: raw.noacl,
         read_ahead: raw.read_ahead,

@@ -400,6 +400,7 @@ fn new_fs(
         hosts,
         is_read_only: options.read_only,
         compresses: extra.compress,
+        is_durable: extra.durable,
         cluster_has_saves: false,
         inspects: false,
         rechecks_lookups: false,

@@ -18,7 +18,7 @@ const SERVING: [&str; 8] = [
     "revoke_after",
     "threads",
 ];
-const WRITING: [&str; 3] = ["compress", "max_replicas", "placement"];
+const WRITING: [&str; 4] = ["compress", "durable", "max_replicas", "placement"];
 
 pub(super) fn warnings(matches: &ArgMatches, options: &MountOptions) -> Vec<String> {
     let mut unused = UnusedOptions::new(matches);
@@ -46,7 +46,7 @@ pub(super) fn warnings(matches: &ArgMatches, options: &MountOptions) -> Vec<Stri
         (is_relaxed && unused.is_given("nocache"), "relaxed", "with nocache"),
         (options.idmap && options.remount, "idmap", "on a remount"),
         (has(libc::MS_STRICTATIME), "strictatime", "in dfs; it acts as relatime"),
-        (has(libc::MS_DIRSYNC), "dirsync", "in dfs; call fsync on the directory"),
+        (has(libc::MS_DIRSYNC), "dirsync", "in dfs; use -o durable"),
     ] {
         if applies {
             unused.warnings.push(format!("-o {option} has no effect {when}"));

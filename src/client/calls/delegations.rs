@@ -52,7 +52,7 @@ impl Calls {
     /// requested now, or if only the leader can run the operation.
     fn missing_delegations(&self, cluster: &Cluster, op: &Op) -> Option<(InodeId, Vec<InodeId>)> {
         let cache = &cluster.cache;
-        let mut missing = cache.inodes_changed(op)?;
+        let mut missing = cache.inodes_changed(op).filter(|_| cluster.journals_changes())?;
         let parent_of = |ino| {
             op.footprint().directories().find(|parent| cache.delegated_dirs.has_file(*parent, ino))
         };
@@ -78,6 +78,10 @@ impl Calls {
                 Op::SetXattr { name, value, .. } => {
                     attrs.xattrs.is_plain()
                         && can_journal_xattr(cluster, attrs, name.as_bytes(), value)
+                }
+                // Only the leader moves a directory to another parent.
+                Op::Rename { from_parent, to_parent, .. } if is_directory => {
+                    from_parent == to_parent || [from_parent, to_parent].contains(&ino)
                 }
                 _ => is_directory || attrs.links == 1 || !is_old_cluster,
             };
@@ -115,6 +119,9 @@ impl Calls {
             }
             if is_granted && cluster.policy.directories.contains(ino) {
                 cluster.cache.waste.on_acquired(ino);
+                if let Some(attrs) = cluster.cache.delegations.cached_attributes(ino) {
+                    cluster.policy.backoff.on_subdirectory_granted(attrs.parent);
+                }
             }
             let skip_check = cluster.io.has_injected_bug(InjectedBug::NamesAssumed);
             if cluster.policy.directories.contains(ino)

@@ -24,6 +24,7 @@ mod range;
 pub(crate) mod read;
 mod recall_progress;
 mod refusals;
+mod renames;
 mod rewrites;
 mod steps;
 pub(crate) mod suspension;
@@ -31,6 +32,8 @@ mod table;
 mod waiting;
 pub(crate) mod whole_chunks;
 pub(crate) mod write;
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_proto::level::Needs;
@@ -74,6 +77,8 @@ pub(crate) struct Calls {
     /// A journal batch reply that is waiting for kernel invalidations; see
     /// [`Cluster::on_batch_applied`].
     batch_reply: Option<Response>,
+    /// The [renames of directories](renames) in progress, with the delegations to return afterward.
+    directory_renames: BTreeMap<CallId, Vec<InodeId>>,
 }
 
 impl Calls {
@@ -97,7 +102,7 @@ impl Calls {
             has_flushed: false,
             progress_count: 0,
         };
-        Calls { data, batch_reply: None }
+        Calls { data, batch_reply: None, directory_renames: BTreeMap::new() }
     }
 
     /// Number of application calls in progress.
@@ -196,9 +201,9 @@ impl Calls {
     fn begin(&mut self, cluster: &mut Cluster, mut new: Submitted) {
         let Call::Op(op) = &mut new.call else { return self.begin_remote(cluster, new) };
         cluster.cancel_read(op);
-        // A write delegation on the new directory is useless without writeback.
+        // A write delegation on the new directory is useless without the journal.
         if let Op::Create { kind: NewKind::Directory, acquire_write, .. } = op {
-            *acquire_write &= cluster.io.config.writeback;
+            *acquire_write &= cluster.journals_changes();
         }
         if cluster.blocks_op(op) {
             cluster.policy.directories.add_waiting(new.id, op);
@@ -207,10 +212,20 @@ impl Calls {
         if cluster.uncover_for(new.id, op) {
             return self.postpone(cluster, new);
         }
+        if let Some(files) = self.changes_before_rename(cluster, new.id, op) {
+            return self.defer_for(cluster, new, files, Resume::Begin, WaitPurpose::Rename);
+        }
+
         let changed = cluster.predicted_change(op);
         let result = match self.data.run_locally(cluster, op) {
+            Ok(_) if self.directory_renames.contains_key(&new.id) => {
+                return self.flush_rename(cluster, new.id, new.token);
+            }
             Ok(replied) => Ok(Reply::Op(replied)),
-            Err(WaitReason::Refused(status)) => Err(status),
+            Err(WaitReason::Refused(status)) => {
+                self.directory_renames.remove(&new.id);
+                Err(status)
+            }
             Err(WaitReason::Space) => return self.await_space(cluster, new),
             Err(WaitReason::Journal) => {
                 let last = cluster.requests.journal.last_entry().map(|last| (JOURNAL, last));
@@ -235,6 +250,10 @@ impl Calls {
                     cluster.policy.backoff.on_lost(cluster.now(), directory);
                     self.return_write_delegation(cluster, directory);
                 }
+                // The cache may have lost the source's entry with those directories.
+                if let Some(files) = self.changes_before_rename(cluster, new.id, op) {
+                    return self.defer_for(cluster, new, files, Resume::Begin, WaitPurpose::Rename);
+                }
                 return self.begin_remote(cluster, new);
             }
         };
@@ -255,7 +274,7 @@ impl Calls {
             {
                 return cluster.complete_call(token, result);
             }
-            let files = self.data.writeback.dirty_before(cluster, id, &call);
+            let files = self.data.writeback.dirty_before(cluster, &call);
             if !files.is_empty() {
                 let purpose = match call {
                     Call::Op(Op::Rename { .. }) => WaitPurpose::Rename,
@@ -467,7 +486,7 @@ impl Calls {
                 }
                 _ => self.resume(cluster, id),
             },
-            Work::Flush
+            Work::Flush(_)
             | Work::Deferred(..)
             | Work::Lock
             | Work::StageChunk(_)
@@ -528,7 +547,7 @@ impl Calls {
                 self.finish_if_done(cluster, finished);
             }
             Work::Deferred(..) if self.data.merges.is_paused(id) => self.resume(cluster, id),
-            Work::Deferred(..) | Work::Flush if cluster.now() < deadline => {
+            Work::Deferred(..) | Work::Flush(_) if cluster.now() < deadline => {
                 cluster.io.arm(deadline, Timer::Call(id))
             }
             // Do not time out here. The awaited calls and the attribute query have their own
@@ -544,7 +563,7 @@ impl Calls {
             }
             // Awaited calls have their own deadlines, but commits are retried forever, so the flush
             // must time out here.
-            Work::Flush if self.data.writeback.waits.is_waiting(id) => {
+            Work::Flush(_) if self.data.writeback.waits.is_waiting(id) => {
                 let status = self.data.writeback.failure_for(id).unwrap_or(Status::TimedOut);
                 self.finish(cluster, id, Err(status));
             }
@@ -592,7 +611,7 @@ impl Calls {
             cluster.note_read_with(file.ino, FileTimes::of(file), || true);
         }
         let is_application_write = running.token.is_some()
-            && matches!(running.work, Work::Write(_) | Work::Flush | Work::Deferred(..));
+            && matches!(running.work, Work::Write(_) | Work::Flush(_) | Work::Deferred(..));
         if is_application_write && outcome == Err(Status::NoSpace) {
             cluster.report_refused_write();
         }
@@ -645,7 +664,7 @@ impl Calls {
             Work::Compaction(job) => {
                 compaction = Some((job.read.map.ino, job.slot, job.waiting_call, Attempt::Declined))
             }
-            Work::Flush | Work::Deferred(..) => self.data.writeback.stop_waiting(id),
+            Work::Flush(_) | Work::Deferred(..) => self.data.writeback.stop_waiting(id),
             Work::RestoreChunk(upload_id) => {
                 self.data.chunks.cancel_uploads(&mut cluster.io, id);
                 self.data.restoring.remove(&upload_id);
@@ -688,7 +707,7 @@ impl Calls {
             self.finish(cluster, later_piece, Err(status));
         }
         self.data.merges.remove(id);
-        self.data.writeback.waited_for_all.remove(&id);
+        self.release_renamed_tree(cluster, id);
         cluster.policy.speculation.calls.remove(&id);
         for waiting in self.data.table.on_finished(id) {
             self.continue_call(cluster, waiting);
@@ -889,7 +908,7 @@ impl Calls {
     /// Resumes a deferred call, or checks whether a flush is complete.
     fn continue_call(&mut self, cluster: &mut Cluster, call: CallId) {
         match self.data.table.get_mut(call).map(|running| &running.work) {
-            Some(Work::Flush) => self.end_flush(cluster, call),
+            Some(Work::Flush(_)) => self.end_flush(cluster, call),
             _ => self.resume(cluster, call),
         }
     }

@@ -51,10 +51,19 @@ pub(crate) enum Work {
     /// Takes or releases a lock. `Locks` tracks the request under this call's ID.
     Lock,
     /// Waits for earlier calls to finish and for dirty data to be committed.
-    Flush,
+    Flush(FlushScope),
     /// A call that is waiting to start.
     Deferred(Box<Call>, Resume),
     EndSession,
+}
+
+/// What a flush waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FlushScope {
+    File,
+    Session,
+    /// The journal entry of the call itself, which has renamed a directory.
+    Rename,
 }
 
 /// How a deferred call continues.
@@ -304,7 +313,8 @@ impl CallTable {
 
     /// Unblocks and returns the flushes that wait for no other calls than these.
     pub(super) fn release_flushes(&mut self, calls: &BTreeSet<CallId>) -> Vec<CallId> {
-        let is_flush = |id| self.running.get(id).is_some_and(|it| matches!(it.work, Work::Flush));
+        let is_flush =
+            |id| self.running.get(id).is_some_and(|it| matches!(it.work, Work::Flush(_)));
         let flushes =
             self.awaited.iter().filter(|(id, rest)| is_flush(*id) && rest.is_subset(calls));
         let released = Vec::from_iter(flushes.map(|(id, _)| *id));

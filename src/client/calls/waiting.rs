@@ -45,13 +45,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrName};
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::namespace::{OpReply, Query};
 
 use super::Calls;
-use super::table::{Changed, Resume, Running, StagedChunk, Submitted, Work};
+use super::table::{Changed, FlushScope, Resume, Running, StagedChunk, Submitted, Work};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller, Token};
-use crate::interface::Call;
+use crate::interface::{Call, Reply};
 use crate::io::Timer;
 use crate::requests::RequestPurpose;
 use crate::writeback::dirty::CommitScope;
@@ -246,19 +246,34 @@ impl Calls {
         };
         files.extend(last_entry.map(|last| (JOURNAL, last)));
         let changes = self.data.table.changes(file);
-        self.data.register_call(cluster, Caller::application(id, token), Work::Flush);
+        let work = Work::Flush(file.map_or(FlushScope::Session, |_| FlushScope::File));
+        self.data.register_call(cluster, Caller::application(id, token), work);
         self.data.table.await_calls(id, changes);
         self.await_files(cluster, id, files, WaitPurpose::Flush(file));
         self.end_flush(cluster, id);
     }
 
+    /// Completes a local rename once the cluster has applied it.
+    pub(super) fn flush_rename(&mut self, cluster: &mut Cluster, id: CallId, token: Token) {
+        let entry = cluster.requests.journal.last_entry().map(|last| (JOURNAL, last));
+        let work = Work::Flush(FlushScope::Rename);
+        self.data.register_call(cluster, Caller::application(id, token), work);
+        self.await_files(cluster, id, entry.into_iter().collect(), WaitPurpose::Rename);
+        self.end_flush(cluster, id);
+    }
+
     /// Completes a flush if it has nothing left to wait for.
     pub(super) fn end_flush(&mut self, cluster: &mut Cluster, id: CallId) {
-        if let Some(Running { work: Work::Flush, .. }) = self.data.table.get_mut(id)
+        if let Some(&mut Running { work: Work::Flush(scope), .. }) = self.data.table.get_mut(id)
             && !self.data.table.awaits_calls(id)
             && !self.data.writeback.waits.is_waiting(id)
         {
-            let result = self.data.writeback.flush_result(id);
+            let mut result = self.data.writeback.flush_result(id);
+            match scope {
+                FlushScope::File => {}
+                FlushScope::Session => cluster.on_synced(),
+                FlushScope::Rename => result = Ok(Reply::Op(OpReply::Done)),
+            }
             self.finish(cluster, id, result);
         }
     }

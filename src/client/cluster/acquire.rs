@@ -12,6 +12,7 @@ use dfs_proto::wire::namespace::Op;
 
 use crate::cluster::Cluster;
 use crate::delegation_policy::speculation::{UNUSED_DIRECTORY, UNUSED_FILE, WRITERS_MAX};
+use crate::delegation_policy::sync_points::SyncPoint;
 use crate::metadata::dentries::Entry;
 use crate::metadata::large_files::is_large;
 use crate::metadata::predictor::ListedKind;
@@ -38,6 +39,7 @@ impl Cluster {
         // could change the directory after the session has listed it. And a call that is waiting
         // for all acquisitions to finish must not be starved by new ones.
         let may_request_directory = ino != ROOT
+            && self.journals_changes()
             && !self.cache.in_flight.has_uncertain()
             && self.awaiting_open_reports.is_empty()
             && !self.policy.directories.awaits_all
@@ -264,12 +266,26 @@ impl Cluster {
         attrs.is_some_and(|attrs| attrs.kind == FileKind::Directory)
     }
 
-    /// Whether the inode was changed recently.
+    /// Whether the inode was changed or locked recently, and not synced since.
     pub(crate) fn is_in_use(&self, now: Time, ino: InodeId) -> bool {
+        if self.policy.speculation.was_locked(ino) {
+            return true;
+        }
         let Some(attrs) = self.cache.delegations.cached_attributes(ino) else { return false };
-        let is_directory = attrs.kind == FileKind::Directory;
-        let unused = if is_directory { UNUSED_DIRECTORY } else { UNUSED_FILE };
-        self.requests.cluster_now(now).is_none_or(|now| attrs.ctime.after(unused) > now)
+
+        let expects_more = attrs.kind == FileKind::Directory || self.open_inodes.is_open(ino);
+        let unused = if expects_more { UNUSED_DIRECTORY } else { UNUSED_FILE };
+        attrs.ctime > self.policy.sync_points.current.timestamp
+            && self.requests.cluster_now(now).is_none_or(|now| attrs.ctime.after(unused) > now)
+    }
+
+    /// Called when all changes of the session have been flushed.
+    pub(crate) fn on_synced(&mut self) {
+        let time = self.now();
+        if let Some(now) = self.requests.cluster_now(time) {
+            let timestamp = self.requests.journal.next_timestamp(now);
+            self.policy.sync_points.add(SyncPoint { time, timestamp });
+        }
     }
 
     /// Called after an operation that may have granted write delegations on `inos`. Gives up the

@@ -26,9 +26,9 @@ use super::prefetch::inline_bytes;
 use crate::config::InjectedBug;
 use crate::ids::CallId;
 use crate::metadata::allowance::{ITEM_BYTES, QUERY_BYTES};
-use crate::metadata::covering::Cover;
 use crate::metadata::delegations::VOLATILE;
 use crate::metadata::dentries::Entry;
+use crate::metadata::hashed_entry::HashedEntry;
 use crate::metadata::revocations::Cause;
 use crate::requests::{Body, Completed, RequestPurpose};
 
@@ -63,7 +63,7 @@ impl Cluster {
             chunk.holders.retain(|node| map.member(*node).is_some());
         }
         cache.delegations.mark_used(directory);
-        cache.delegations.cover(Cover::new(directory, name), &attributes);
+        cache.delegations.cover(HashedEntry::new(directory, name), &attributes);
         if let Some(acl) = acl {
             cache.delegations.store_acl(&attributes, ACCESS_ACL, &acl);
         }
@@ -234,7 +234,7 @@ impl Cluster {
         for entry in op.footprint().names().filter(|entry| entry.changes_inode()) {
             if self.covers(entry.directory) {
                 self.uncover(entry.directory);
-                covers.push(Cover::new(entry.directory, &entry.name));
+                covers.push(HashedEntry::new(entry.directory, &entry.name));
                 if let Some(row) = self.file_pages.find(entry.directory, &entry.name) {
                     self.file_pages.void(row.attributes.ino);
                 }

@@ -120,6 +120,11 @@ impl Cluster {
         self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0)
     }
 
+    /// Whether the session may change names and attributes locally.
+    pub(crate) fn journals_changes(&self) -> bool {
+        self.io.config.writeback && !self.io.environment.is_durable
+    }
+
     /// Whether the nodes are too old for this call, and cannot be relied on to say so.
     pub(crate) fn would_ignore(&self, call: &Call) -> bool {
         match call {

@@ -35,6 +35,8 @@ struct History {
     not_before: Time,
     /// The last backoff delay, or 0.
     delay: Duration,
+    /// Whether the last request was refused.
+    is_refused: bool,
     /// When the current delegation was granted.
     granted: Option<Time>,
     /// Number of writes that were buffered under it.
@@ -94,6 +96,7 @@ impl AcquisitionBackoff {
         history.delay = delay;
         history.not_before = now + delay;
         history.buffered = 0;
+        history.is_refused = false;
     }
 
     pub(crate) fn on_buffered(&mut self, ino: InodeId) {
@@ -113,6 +116,14 @@ impl AcquisitionBackoff {
         self.0.remove(&ino);
     }
 
+    /// Ends the delay after a refusal. The leader refuses a directory whose subdirectories others
+    /// use, so it may decide differently once it has granted one of those.
+    pub(crate) fn on_subdirectory_granted(&mut self, directory: InodeId) {
+        if let Some(history) = self.0.get_mut(&directory).filter(|history| history.is_refused) {
+            history.not_before = Time(0);
+        }
+    }
+
     /// Applies the maximum delay to a directory that could not be listed.
     pub(crate) fn on_listing_failed(&mut self, now: Time, directory: InodeId) {
         let history = self.history(now, directory);
@@ -123,7 +134,9 @@ impl AcquisitionBackoff {
     /// Records the outcome of a delegation request.
     pub(crate) fn on_reply(&mut self, now: Time, ino: InodeId, granted: bool) {
         if !granted {
-            return self.on_lost(now, ino);
+            self.on_lost(now, ino);
+            self.history(now, ino).is_refused = true;
+            return;
         }
         match self.0.get_mut(&ino) {
             Some(history) if history.delay > Duration::ZERO || history.locks_remotely => {

@@ -11,6 +11,7 @@
 //!   recalled.
 //! - [`siblings`]: if the order of changes is unpredictable, request a directory's files together.
 //! - [`directories`]: load a directory's complete listing before using its delegation.
+//! - [`sync_points`]: after a flush of everything, give up what has not been used since.
 //!
 //! This module only holds the state of these heuristics. `cluster/acquire.rs` and
 //! `calls/delegations.rs` send the requests.
@@ -19,6 +20,7 @@ pub(crate) mod backoff;
 pub(crate) mod directories;
 pub(crate) mod siblings;
 pub(crate) mod speculation;
+pub(crate) mod sync_points;
 
 /// The state of the heuristics.
 #[derive(Debug, Default)]
@@ -27,4 +29,5 @@ pub(crate) struct DelegationPolicy {
     pub(crate) speculation: speculation::Speculation,
     pub(crate) siblings: siblings::Siblings,
     pub(crate) directories: directories::DirectoryAcquisitions,
+    pub(crate) sync_points: sync_points::SyncPoints,
 }

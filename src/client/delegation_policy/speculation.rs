@@ -29,7 +29,7 @@ use crate::ids::CallId;
 
 /// Two changes within this time justify a request.
 pub(crate) const WINDOW: Duration = Duration::from_secs(2);
-/// Idle time after which a file or directory delegation is returned.
+/// Idle time after which a delegation is returned. An open file counts like a directory.
 pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
 
@@ -82,9 +82,9 @@ impl Speculation {
         self.extra_returns
     }
 
-    /// Removes and returns the inodes that are due for an idle check.
-    pub(crate) fn take_due(&mut self, now: Time) -> Vec<InodeId> {
-        let due = self.granted.iter().take_while(|(since, _)| now.since(*since) >= UNUSED_FILE);
+    /// Removes and returns the inodes that were last checked at or before this time.
+    pub(crate) fn take_checked_until(&mut self, time: Time) -> Vec<InodeId> {
+        let due = self.granted.iter().take_while(|(since, _)| *since <= time);
         let count = due.count();
         let mut due = Vec::from_iter(self.granted.drain(..count).map(|(_, ino)| ino));
         // An inode appears twice if it was returned and acquired again between two checks.
@@ -101,8 +101,8 @@ impl Speculation {
         self.locked.contains_key(&ino)
     }
 
-    pub(crate) fn forget_old_locks(&mut self, now: Time) {
-        self.locked.retain(|_, at| now.since(*at) < UNUSED_FILE);
+    pub(crate) fn forget_locks_until(&mut self, time: Time) {
+        self.locked.retain(|_, at| *at > time);
     }
 
     /// Schedules an idle check for a delegation that was just granted or is still in use.

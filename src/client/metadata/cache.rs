@@ -30,6 +30,7 @@ use super::allowance::{Allowance, ITEM_BYTES, QUERY_BYTES};
 use super::delegated_directories::DelegatedDirectories;
 use super::delegations::{DelegationTable, Retention};
 use super::dentries::{DentryCache, Entry, ListedEntry};
+use super::hashed_entry::HashedEntry;
 use super::in_flight::InFlightChanges;
 use super::shuffle::{ListedFile, ShufflePrefetch};
 use super::waste::DirectoryWaste;
@@ -105,7 +106,11 @@ impl MetadataCache {
         }
         let answer = match query {
             Query::Lookup { parent, name } => match self.entry(now, *parent, name) {
-                Entry::Present(ino) => QueryReply::Attributes(self.attributes(now, ino)?),
+                Entry::Present(ino) => {
+                    let found = self.attributes(now, ino)?;
+                    self.delegations.store_entry(*parent, name, &found);
+                    QueryReply::Attributes(found)
+                }
                 Entry::Absent => return Some(Err(Status::NotFound)),
                 Entry::Unknown => return None,
             },
@@ -178,6 +183,12 @@ impl MetadataCache {
         }
     }
 
+    /// The inode's directory entry, if it is certain to be the only one.
+    pub(crate) fn only_entry(&self, now: Time, ino: InodeId) -> Option<HashedEntry> {
+        let is_valid = self.delegations.has_lease(now) && !self.in_flight.has_uncertain();
+        self.delegations.only_entry(ino).filter(|_| is_valid)
+    }
+
     fn may_use_entries(&self, now: Time, directory: InodeId) -> bool {
         let rights = if self.delegated_dirs.contains(directory) {
             Delegation::WRITE
@@ -236,6 +247,7 @@ impl MetadataCache {
     /// Updates an inode's attributes after a local link, rename or unlink. `links` is the new link
     /// count, if it changed.
     pub(crate) fn update_links(&mut self, ino: InodeId, at: Timestamp, links: Option<u32>) {
+        self.delegations.invalidate_entry(ino);
         self.delegations.update_attributes(ino, |attributes| {
             attributes.version += 1;
             attributes.ctime = at;
@@ -383,6 +395,9 @@ impl MetadataCache {
             (Query::Lookup { parent, name }, QueryReply::Attributes(attributes)) => {
                 if self.is_granted(grants, *parent, Delegation::NAMES) {
                     self.dentries.store(*parent, name, Entry::Present(attributes.ino));
+                }
+                if self.is_granted(grants, attributes.ino, Delegation::READ) {
+                    self.delegations.store_entry(*parent, name, attributes);
                 }
                 self.store_attributes(attributes, grants);
             }
@@ -557,6 +572,7 @@ impl MetadataCache {
             if clear_all {
                 self.dentries.clear();
                 self.delegations.invalidate_all_attributes();
+                self.delegations.invalidate_entries_if(|_| true);
             }
         }
     }
@@ -606,7 +622,13 @@ impl MetadataCache {
     }
 
     fn invalidate_write_set(&mut self, write_set: &WriteSet) {
-        write_set.inodes.iter().for_each(|ino| self.delegations.invalidate_attributes(*ino));
+        for &ino in &write_set.inodes {
+            self.delegations.invalidate_attributes(ino);
+            let is_parent = write_set.names.iter().any(|(directory, _)| *directory == ino);
+            if !write_set.names.is_empty() && !is_parent {
+                self.delegations.invalidate_entry(ino);
+            }
+        }
         for (directory, name) in &write_set.names {
             self.dentries.invalidate(*directory, name);
             self.dentries.invalidate_listing(*directory);
@@ -619,6 +641,9 @@ impl MetadataCache {
             // affected.
             let delegated = &self.delegated_dirs;
             self.delegations.invalidate_attributes_except(|ino| delegated.contains(ino));
+            let names = write_set.names.iter();
+            let changed = Vec::from_iter(names.map(|(parent, it)| HashedEntry::new(*parent, it)));
+            self.delegations.invalidate_entries_if(|entry| changed.contains(entry));
         }
     }
 
@@ -663,6 +688,7 @@ impl MetadataCache {
         for AffectedEntry { directory, name, usage } in op.footprint().names() {
             let entry = match (usage, replied, moved) {
                 (NameUse::Added, OpReply::Entry { attributes, .. }, _) => {
+                    self.delegations.store_entry(*directory, name, attributes);
                     Entry::Present(attributes.ino)
                 }
                 (NameUse::Removed, ..) => Entry::Absent,

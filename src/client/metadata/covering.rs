@@ -5,29 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::time::Time;
-use dfs_proto::types::{InodeId, Name};
+use dfs_proto::types::InodeId;
 
-use super::file_pages::hash_of;
+use super::hashed_entry::HashedEntry;
 use crate::ids::{CallId, RevocationId};
 
 /// After this time without a miss or a hit, the count of misses starts again.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 const MISSES_MAX: usize = 4096;
-
-/// The directory entry through which a file is covered. Names with the same hash only cause
-/// needless revocations.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Cover {
-    pub(crate) directory: InodeId,
-    pub(crate) name_hash: u32,
-}
-
-impl Cover {
-    pub(crate) fn new(directory: InodeId, name: &Name) -> Self {
-        Cover { directory, name_hash: hash_of(directory, name) }
-    }
-}
 
 /// The fetching of pages, and the losses of covered files that are in progress.
 #[derive(Default)]
@@ -41,7 +27,7 @@ pub(crate) struct Covering {
     pub(crate) is_fetching: bool,
     /// (directory, file, revocation): the copy is gone, but the kernel may still have it, or its
     /// open may be unreported. Until then, the file depends on the directory's delegation.
-    pub(crate) revoking: BTreeMap<(InodeId, InodeId, RevocationId), Cover>,
+    pub(crate) revoking: BTreeMap<(InodeId, InodeId, RevocationId), HashedEntry>,
     /// Calls that wait for such revocations, and those that may check again.
     pub(crate) waiting: Vec<CallId>,
     pub(crate) ready: Vec<CallId>,
@@ -67,7 +53,7 @@ impl Covering {
         if now.since(self.last_used) <= IDLE_AFTER { self.read_misses } else { 0 }
     }
 
-    pub(crate) fn on_revoking(&mut self, cover: Cover, file: InodeId, id: RevocationId) {
+    pub(crate) fn on_revoking(&mut self, cover: HashedEntry, file: InodeId, id: RevocationId) {
         self.revoking.insert((cover.directory, file, id), cover);
     }
 

@@ -32,12 +32,12 @@ use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
+use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Name, Term};
 use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION, XattrSet};
 use dfs_proto::wire::message::Grant;
 
-use super::covering::Cover;
 use super::delegated_directories::DelegatedDirectories;
+use super::hashed_entry::HashedEntry;
 use super::write_state::WriteState;
 use super::xattrs::{ACL_NAMES, CachedXattrs};
 use crate::interface::LossScope;
@@ -84,6 +84,9 @@ struct InodeDelegations {
     /// Cached only under [`CONTENT`].
     attributes: Option<Attributes>,
     target: Option<Vec<u8>>,
+    /// The inode's entry, if it has no other. Cached only under [`CONTENT`], which another
+    /// session's rename or link recalls.
+    only_entry: Option<HashedEntry>,
     /// They belong to `attributes`: they are unusable without them, and are dropped when others are
     /// stored. Under `WRITE` they are kept, because only this session can change them.
     xattrs: Option<Box<CachedXattrs>>,
@@ -99,7 +102,7 @@ struct InodeDelegations {
     /// The write delegation was acquired on an existing inode, which other sessions may have open.
     is_acquired: bool,
     /// The directory whose `FILES` delegation implies `READ`, unless that was granted directly.
-    covered_by: Option<Cover>,
+    covered_by: Option<HashedEntry>,
 }
 
 /// The lease that covers all delegations, with the term and generation of its last renewal.
@@ -139,7 +142,7 @@ pub(crate) struct DelegationTable {
     /// Whether the delegations on `unused` are being returned.
     returns_unused: bool,
     /// Index of `covered_by`, with the file.
-    covered: BTreeSet<(Cover, InodeId)>,
+    covered: BTreeSet<(HashedEntry, InodeId)>,
     /// Injects [`crate::InjectedBug::OldAclKept`].
     pub(crate) keeps_old_acls: bool,
 }
@@ -257,7 +260,7 @@ impl DelegationTable {
     }
 
     /// Caches the attributes of a file that the directory's `FILES` delegation covers.
-    pub(crate) fn cover(&mut self, cover: Cover, attributes: &Attributes) {
+    pub(crate) fn cover(&mut self, cover: HashedEntry, attributes: &Attributes) {
         let held = self.held.use_or_insert(attributes.ino, InodeDelegations::default);
         if held.rights.is_empty() {
             (held.rights, held.covered_by) = (Delegation::READ, Some(cover));
@@ -271,18 +274,18 @@ impl DelegationTable {
         Some(self.cover_of(ino)?.directory)
     }
 
-    pub(crate) fn cover_of(&self, ino: InodeId) -> Option<Cover> {
+    pub(crate) fn cover_of(&self, ino: InodeId) -> Option<HashedEntry> {
         self.held.get(&ino)?.covered_by
     }
 
     /// The files for which [`Self::cover_of`] returns `cover`.
-    pub(crate) fn covered_as(&self, cover: Cover) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn covered_as(&self, cover: HashedEntry) -> impl Iterator<Item = InodeId> {
         self.covered.range((cover, InodeId(0))..=(cover, InodeId(u64::MAX))).map(|(_, file)| *file)
     }
 
     /// The files for which [`Self::covered_by`] returns the directory.
     pub(crate) fn covered_in(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
-        let [first, last] = [0, u32::MAX].map(|name_hash| Cover { directory, name_hash });
+        let [first, last] = [0, u32::MAX].map(|name_hash| HashedEntry { directory, name_hash });
         let all = (first, InodeId(0))..=(last, InodeId(u64::MAX));
         self.covered.range(all).map(|(_, file)| *file)
     }
@@ -400,6 +403,7 @@ impl DelegationTable {
         if !held.rights.intersects(CONTENT) {
             held.attributes = None;
             held.target = None;
+            held.only_entry = None;
         }
         if held.rights.is_empty() {
             self.held.remove(&ino);
@@ -691,6 +695,32 @@ impl DelegationTable {
         if let Some(held) = self.held.get_mut(&ino).filter(|held| held.rights.intersects(CONTENT)) {
             held.target = Some(target.to_vec());
         }
+    }
+
+    pub(crate) fn only_entry(&self, ino: InodeId) -> Option<HashedEntry> {
+        self.held.get(&ino)?.only_entry
+    }
+
+    /// Records where an inode with these current attributes is.
+    pub(crate) fn store_entry(&mut self, directory: InodeId, name: &Name, found: &Attributes) {
+        let has_one_entry = found.kind == FileKind::Directory || found.links == 1;
+        if let Some(held) = self.held.get_mut(&found.ino)
+            && has_one_entry
+            && held.rights.intersects(CONTENT)
+        {
+            held.only_entry.get_or_insert_with(|| HashedEntry::new(directory, name));
+        }
+    }
+
+    /// Called when this session renames or links the inode.
+    pub(crate) fn invalidate_entry(&mut self, ino: InodeId) {
+        if let Some(held) = self.held.get_mut(&ino) {
+            held.only_entry = None;
+        }
+    }
+
+    pub(crate) fn invalidate_entries_if(&mut self, is_stale: impl Fn(&HashedEntry) -> bool) {
+        self.held.values_mut().for_each(|held| _ = held.only_entry.take_if(|it| is_stale(it)));
     }
 
     /// Marks the inode as recently used.

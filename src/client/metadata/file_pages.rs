@@ -7,7 +7,6 @@
 //! arrived before it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 use dfs_proto::types::{Cookie, InodeId, Name, Timestamp};
@@ -15,6 +14,7 @@ use dfs_proto::wire::file_page::{FilePage, Row};
 use dfs_proto::wire::internal::acl_of_row;
 
 use super::allowance::{Allowance, QUERY_BYTES};
+use super::hashed_entry::hash_of;
 use super::read_times::{FileTimes, ReadTimes};
 use crate::config::{CACHE_BYTES_DEFAULT, TABLE_SHARE};
 use crate::lru::Lru;
@@ -269,12 +269,6 @@ impl FilePages {
             assert!(is_covered(*directory) && self.directories[directory].pages[&page.last] == id);
         }
     }
-}
-
-pub(super) fn hash_of(directory: InodeId, name: &Name) -> u32 {
-    let mut hasher = DefaultHasher::new();
-    (directory, name).hash(&mut hasher);
-    hasher.finish() as u32
 }
 
 #[cfg(test)]

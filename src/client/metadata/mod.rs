@@ -9,6 +9,7 @@ pub(crate) mod delegations;
 pub(crate) mod dentries;
 pub(crate) mod directory_contents;
 pub(crate) mod file_pages;
+pub(crate) mod hashed_entry;
 mod hashed_names;
 pub(crate) mod in_flight;
 mod inode_set;

@@ -219,11 +219,13 @@ impl Credits {
         }
     }
 
-    /// Returns credit that has been idle for `IDLE_MAX`. Called after each lease renewal.
+    /// Returns credit that has been idle for `IDLE_MAX`, or since a sync. Called after renewals.
     pub(super) fn return_idle(&mut self, cluster: &mut Cluster, dirty: &DirtyFiles) {
         let mut idle = Vec::new();
         for (quota, credit) in &mut self.by_quota {
-            if credit.request.is_none() && cluster.now().since(credit.last_used) > IDLE_MAX {
+            let is_idle = cluster.now().since(credit.last_used) > IDLE_MAX
+                || credit.last_used < cluster.policy.sync_points.current.time;
+            if credit.request.is_none() && is_idle {
                 credit.unspent = QuotaUsage::ZERO;
                 idle.push(*quota);
             }

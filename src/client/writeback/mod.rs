@@ -108,9 +108,6 @@ pub(crate) struct Writeback {
     pub(crate) waits: Waits,
     /// Writes that wait until the cluster has reserved space or granted quota credit.
     pub(crate) awaiting_space: BTreeSet<CallId>,
-    /// Renames that have already waited for all dirty files. Such a rename does not wait a second
-    /// time, because a steady stream of writes could starve it.
-    pub(crate) waited_for_all: BTreeSet<CallId>,
     reservation: Reservation,
     credits: Credits,
     /// Number of commits in progress.
@@ -393,12 +390,7 @@ impl Writeback {
     }
 
     /// The files to commit before the call starts, each with the number of its newest write.
-    pub(crate) fn dirty_before(
-        &mut self,
-        cluster: &mut Cluster,
-        id: CallId,
-        call: &Call,
-    ) -> BTreeMap<InodeId, u64> {
+    pub(crate) fn dirty_before(&self, cluster: &Cluster, call: &Call) -> BTreeMap<InodeId, u64> {
         let mut inos: Vec<InodeId> = Vec::new();
         match call {
             Call::Query(Query::Xattr { ino, .. } | Query::Xattrs { ino })
@@ -413,16 +405,13 @@ impl Writeback {
                 inos.push(*ino)
             }
             Call::Copy { from, to, .. } => inos.extend([*from, *to]),
+            // Directories and unknown names are handled in `calls/renames.rs`.
             Call::Op(Op::Rename { from_parent, from_name, to_parent, to_name, mode }) => {
-                let names = &mut cluster.cache.dentries;
-                let entries =
-                    [names.entry(*from_parent, from_name), names.entry(*to_parent, to_name)];
-                match entries {
-                    [Entry::Present(from), _] if *mode != RenameMode::Exchange => inos.push(from),
-                    [Entry::Present(from), Entry::Present(to)] => inos.extend([from, to]),
-                    // The renamed inodes are unknown, so commit all dirty files.
-                    _ if self.waited_for_all.insert(id) => return self.dirty.newest_writes(),
-                    _ => {}
+                let exchanged = (*mode == RenameMode::Exchange).then_some((to_parent, to_name));
+                for (parent, name) in [(from_parent, from_name)].into_iter().chain(exchanged) {
+                    if let Entry::Present(ino) = cluster.cache.peek_entry(*parent, name) {
+                        inos.push(ino);
+                    }
                 }
             }
             Call::Op(op) => inos.extend(op.footprint().changed),
@@ -833,7 +822,8 @@ impl Writeback {
         self.credits.return_idle(cluster, &self.dirty);
         if self.charge(cluster) == 0 {
             self.reservation.is_mapped = false;
-            let request = self.reservation.on_idle(cluster.now());
+            let synced = cluster.policy.sync_points.current.time;
+            let request = self.reservation.on_idle(cluster.now(), synced);
             cluster.reserve(request);
         }
         let cache = &cluster.cache;
@@ -853,14 +843,17 @@ impl Writeback {
         self.unlinked.note(inos, |ino| self.dirty.is_dirty(ino));
     }
 
-    /// Handles the last close of a file. Returns whether another session is likely to read the file
-    /// soon. An unlinked file is marked for an existence check, because its dirty data is probably
-    /// not needed.
+    /// Handles the last close of a file. Returns whether to give up its write delegation, because
+    /// another session is likely to need the file soon. An unlinked file is marked for an existence
+    /// check, because its dirty data is probably not needed.
     pub(crate) fn on_closed(&mut self, cluster: &Cluster, ino: InodeId) -> bool {
         let attrs = cluster.cache.delegations.cached_attributes(ino);
         if attrs.is_some_and(|attrs| attrs.links == 0) {
             self.note_unlinked(&[ino]);
             return false;
+        }
+        if cluster.io.environment.is_durable {
+            return cluster.has_write_delegation(ino) && !cluster.open_inodes.is_open(ino);
         }
         cluster.now() < cluster.policy.speculation.return_on_close_until
             && self.is_new_and_closed(cluster, ino)

@@ -182,9 +182,9 @@ impl Reservation {
     }
 
     /// Called when there are no dirty bytes. Ends the reservation if it has not been used for a
-    /// while.
-    pub(super) fn on_idle(&mut self, now: Time) -> Option<u64> {
-        let idle = now.since(self.last_used) > IDLE_MAX;
+    /// while, or since the session was `synced`.
+    pub(super) fn on_idle(&mut self, now: Time, synced: Time) -> Option<u64> {
+        let idle = now.since(self.last_used) > IDLE_MAX || self.last_used < synced;
         if !idle || self.reserved_max == 0 || self.requested.is_some() {
             return None;
         }
@@ -279,9 +279,9 @@ mod tests {
         assert_eq!(reservation.shrink(later, shortage, 7), Some(7));
         reservation.on_reply(later, shortage, Some(7));
         assert_eq!(
-            (reservation.shrink(later, shortage, 7), reservation.on_idle(later)),
+            (reservation.shrink(later, shortage, 7), reservation.on_idle(later, Time(0))),
             (None, None)
         );
-        assert_eq!(reservation.on_idle(later + IDLE_MAX), Some(0));
+        assert_eq!(reservation.on_idle(later + IDLE_MAX, Time(0)), Some(0));
     }
 }

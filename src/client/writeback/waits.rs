@@ -21,7 +21,7 @@ pub(crate) enum WaitPurpose {
     /// The call needs clean files. New writes to those files are blocked, because a steady stream
     /// of writes would starve the call.
     Clean,
-    /// Like `Clean`, for a rename at the leader, which has no use for the write delegation.
+    /// Like `Clean`, for a rename that has no use for the files' write delegations.
     Rename,
     /// Like `Clean`, for a write to this file. It waits for other files only because committing
     /// them frees surplus reserved space.
@@ -145,12 +145,12 @@ impl Waits {
         calls
     }
 
-    /// Whether the file's commit should skip batching because a call waits for it. A flush that
-    /// still waits for many files does not count.
+    /// Whether the file's commit should skip batching because a call waits for it. A flush or
+    /// rename that still waits for many files does not count.
     pub(crate) fn is_urgent(&self, ino: InodeId) -> bool {
-        self.calls_waiting_for(ino).any(|call| {
-            !self.is_flush_of_all_files(call)
-                || self.calls[&call].files.len() < BULK_FLUSH_FILES_MIN
+        self.calls_waiting_for(ino).map(|call| &self.calls[&call]).any(|wait| {
+            !matches!(wait.purpose, WaitPurpose::Flush(None) | WaitPurpose::Rename)
+                || wait.files.len() < BULK_FLUSH_FILES_MIN
         })
     }
 

@@ -58,7 +58,7 @@ fn scenes_with_revoke_after(seconds: u64) -> impl Iterator<Item = Scene> {
             run.call(paused, Call::Open { ino }).unwrap();
             ino
         });
-        run.call(paused, Call::Flush).unwrap();
+        run.call(paused, Call::Sync { ino: directory }).unwrap();
         Scene { run, paused, other, directory, needed, unrelated }
     })
 }

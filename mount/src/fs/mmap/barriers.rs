@@ -6,6 +6,7 @@
 //!   that have no shadow copy (see [`crate::fs::mmap::shadow_pages`]) are dropped before a lock is
 //!   granted. As a result, the kernel rereads a file whenever a lock on it moves between mounts.
 //! - **Write delegations cover them too.** Dirty pages are written back before one is returned.
+//! - **Renaming a directory commits the stores below it,** like other writes.
 //! - **Direct I/O is ordered after earlier stores,** which Linux ensures only from 6.6 on.
 //! - **`SEEK_DATA` sees mmap writes.** Otherwise it would miss data stored into a hole, and `cp`
 //!   would skip that data.

@@ -213,6 +213,13 @@ pub(super) enum Continuation {
         token: Token,
         length: u32,
     },
+    /// Continue a FLUSH once the file is committed.
+    SyncClose {
+        token: Token,
+        ino: InodeId,
+        handle: Handle,
+        key: u64,
+    },
     Create {
         token: Token,
         creation: Box<PendingCreate>,
@@ -318,6 +325,7 @@ impl Continuation {
             | Write { token, .. }
             | WritePart { token, .. }
             | SyncWrite { token, .. }
+            | SyncClose { token, .. }
             | Create { token, .. }
             | CheckDirectory { token, .. }
             | CheckAcl { token, .. }

@@ -160,12 +160,13 @@ impl HandleLocks {
         ino: InodeId,
         handle: Handle,
         key: u64,
+        sync_error: Option<Status>,
     ) {
         if let Some(owners) = self.owners.get_mut(&handle) {
             owners.remove(&(LockKind::Fcntl, key));
         }
         let fenced = (self.fenced.get(&handle) == Some(&true)).then_some(Status::SessionGone);
-        if let Some(status) = fenced.or(self.close_errors.get(&handle).copied()) {
+        if let Some(status) = fenced.or(self.close_errors.get(&handle).copied()).or(sync_error) {
             calls.call(Continuation::Unlock, unlock(ino, LockKind::Fcntl, key));
             return calls.reply(token, Reply::Error(status));
         }

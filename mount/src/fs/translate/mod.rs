@@ -148,6 +148,11 @@ impl Translator {
         }
     }
 
+    /// Starts a FLUSH that first commits the file.
+    pub(crate) fn sync_and_close(&mut self, token: Token, ino: InodeId, handle: Handle, key: u64) {
+        self.calls.call(Continuation::SyncClose { token, ino, handle, key }, Call::Sync { ino });
+    }
+
     /// Processes the result of a call.
     pub fn on_done(&mut self, id: u64, result: Result<dfs_client::Reply, Status>) {
         let Some(continuation) = self.calls.end(CallId(id), &result) else { return };
@@ -197,6 +202,11 @@ impl Translator {
             }
             Continuation::SyncWrite { token, length } => {
                 calls.reply(token, result.map_or_else(Reply::Error, |_| Reply::Written(length)))
+            }
+            Continuation::SyncClose { token, ino, handle, key } => {
+                // The loss stays pending for an fsync, because many programs ignore this error.
+                let error = result.err().or(self.losses.errors.sync_error(ino, false));
+                self.locks.flush(calls, token, ino, handle, key, error)
             }
             Continuation::Create { token, creation } => {
                 opens.on_created(calls, set_id, token, creation, result.map_err(stale_to_not_found))
@@ -734,7 +744,7 @@ impl Translator {
                 self.opens.drop_ref(&mut self.calls, ino);
             }
             Request::Flush { ino, handle, key } => {
-                self.locks.flush(&mut self.calls, token, ino, handle, key)
+                self.locks.flush(&mut self.calls, token, ino, handle, key, None)
             }
             Request::SetLock { ino, handle, lock } => {
                 self.check_handle(handle, ino)?;

@@ -37,6 +37,20 @@ impl Parents {
         self.by_entry.get(&entry).copied()
     }
 
+    /// Whether the kernel has found the inode below the directory, or by an unknown path.
+    pub fn may_be_below(&self, ino: InodeId, directory: InodeId) -> bool {
+        let (mut unvisited, mut visited) = (vec![ino], BTreeSet::from([ROOT]));
+        while let Some(next) = unvisited.pop() {
+            let is_traced = self.links_of(next).any(|link| link.entry.name_hash != 0);
+            if next == directory || !is_traced {
+                return true;
+            }
+            let parents = self.links_of(next).map(|link| link.entry.directory);
+            unvisited.extend(parents.filter(|parent| visited.insert(*parent)));
+        }
+        false
+    }
+
     pub fn is_directory(&self, ino: InodeId) -> bool {
         ino == ROOT || self.links_of(ino).any(|link| link.is_directory)
     }

@@ -4,14 +4,14 @@
 
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{FileKind, InodeId};
+use dfs_proto::types::{Delegation, FileKind, InodeId};
 use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::OpReply;
 
 use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
-use crate::delegation_policy::speculation::WRITERS_MAX;
+use crate::delegation_policy::speculation::{UNUSED_FILE, WRITERS_MAX};
 use crate::io::Timer;
 use crate::requests::RequestPurpose;
 use crate::requests::journal::{Entry, Removed};
@@ -163,30 +163,58 @@ impl DataPath {
     /// after each renewal. Most are given up through the journal. The result lists the remaining
     /// inodes, such as open files, for which the caller must send separate requests.
     pub(crate) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
-        let now = cluster.now();
         // Keep speculative delegations while a large directory is being listed. They may look
         // unused only because the call that needs them is waiting for that listing.
         let is_listing = cluster.policy.directories.is_listing_large_directory();
-        let due = if is_listing { Vec::new() } else { cluster.policy.speculation.take_due(now) };
-        for ino in due {
-            cluster.policy.siblings.unused.remove(&ino);
-            if !cluster.cache.delegations.holds_write(ino) {
-                continue;
-            }
-            let is_used = cluster.is_in_use(now, ino)
-                || self.locks.has_any(ino)
-                || cluster.policy.speculation.was_locked(ino);
-            if is_used || !self.return_if_idle(cluster, ino) {
-                cluster.policy.speculation.add(now, ino);
-            }
-        }
-        cluster.policy.speculation.forget_old_locks(now);
+        let unused = if is_listing { Vec::new() } else { self.return_unused(cluster) };
+
         let locks = &self.locks;
         let mut idle = self.writeback.on_renewed(cluster, |ino| locks.has_any(ino));
         idle.retain(|ino| !cluster.policy.siblings.unused.contains(ino));
         idle.retain(|ino| !self.return_if_idle(cluster, *ino));
+        idle.extend(unused);
         idle.truncate(OPEN_WRITERS_RETURNED);
         idle
+    }
+
+    /// Checks the delegations that are due, or all of them after a sync. Returns the unused ones
+    /// that cannot be given up through the journal.
+    fn return_unused(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
+        let (now, policy) = (cluster.io.now, &mut cluster.policy);
+        let is_synced = policy.sync_points.advance(now);
+        let idle_since = now - UNUSED_FILE;
+        policy.speculation.forget_locks_until(idle_since.max(policy.sync_points.current.time));
+        let due = policy.speculation.take_checked_until(if is_synced { now } else { idle_since });
+
+        let mut remaining = Vec::new();
+        for ino in due {
+            cluster.policy.siblings.unused.remove(&ino);
+            let held = cluster.cache.delegations.held(ino);
+            if !held.contains(Delegation::WRITE) {
+                continue;
+            }
+
+            let is_open = cluster.open_inodes.is_open(ino);
+            let attrs = cluster.cache.delegations.cached_attributes(ino);
+            let is_temporary = is_open && attrs.is_some_and(|attrs| attrs.links == 0);
+            let is_needed = cluster.is_in_use(now, ino)
+                || cluster.is_pinned(ino)
+                || self.locks.has_any(ino)
+                || is_temporary
+                || !self.is_delegation_clean(cluster, ino);
+            // Without a read delegation, the leader must learn of the open.
+            if !is_needed && is_open && !held.contains(Delegation::READ) {
+                remaining.push(ino);
+            } else if !is_needed {
+                return_through_journal(cluster, ino);
+                if is_synced {
+                    cluster.requests.journal.flush_now(now);
+                }
+                continue;
+            }
+            cluster.policy.speculation.add(now, ino);
+        }
+        remaining
     }
 
     /// If the session is close to `WRITERS_MAX` write delegations, gives up the oldest
@@ -213,23 +241,30 @@ impl DataPath {
     /// Gives up an idle write delegation through the journal, so that many returns share one
     /// request. Returns false if the delegation is still needed or is not held.
     pub(crate) fn return_if_idle(&mut self, cluster: &mut Cluster, ino: InodeId) -> bool {
-        if !self.is_delegation_idle(cluster, ino) {
-            return false;
+        let is_idle = self.is_delegation_idle(cluster, ino);
+        if is_idle {
+            return_through_journal(cluster, ino);
         }
-        cluster.cache.end_directory_delegation(ino);
-        cluster.return_via_journal(ino);
-        cluster.drop_write_delegation(ino);
-        true
+        is_idle
     }
 
     /// Whether the session holds a write delegation that it neither needs now nor will return with
     /// a commit.
     pub(crate) fn is_delegation_idle(&self, cluster: &Cluster, ino: InodeId) -> bool {
+        self.is_delegation_clean(cluster, ino) && !cluster.open_inodes.is_open(ino)
+    }
+
+    fn is_delegation_clean(&self, cluster: &Cluster, ino: InodeId) -> bool {
         cluster.has_write_delegation(ino)
             && !self.writeback.dirty.is_dirty(ino)
-            && !cluster.open_inodes.is_open(ino)
             && !self.locks.has_unpublished(ino)
             && !cluster.policy.directories.contains(ino)
             && cluster.requests.journal.last_entry_of(ino).is_none()
     }
+}
+
+fn return_through_journal(cluster: &mut Cluster, ino: InodeId) {
+    cluster.cache.end_directory_delegation(ino);
+    cluster.return_via_journal(ino);
+    cluster.drop_write_delegation(ino);
 }

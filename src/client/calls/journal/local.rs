@@ -78,7 +78,7 @@ fn require_reserved(outcome: ReserveOutcome) -> Result<(), WaitReason> {
 impl DataPath {
     /// Executes the operation locally if the session's delegations allow it.
     pub(crate) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
-        require(cluster.io.config.writeback && cluster.io.is_ready())?;
+        require(cluster.journals_changes() && cluster.io.is_ready())?;
         require(
             op.footprint()
                 .directories()
@@ -196,6 +196,7 @@ impl DataPath {
             attributes.xattrs = xattrs.change(attributes.xattrs, name, Some(acl));
         }
         cache.delegations.store_attributes(&attributes);
+        cache.delegations.store_entry(parent, name, &attributes);
         match file_kind {
             FileKind::Symlink => cache.delegations.store_target(ino, target),
             FileKind::Directory => cache.delegated_dirs.add_empty(ino, parent),
@@ -284,12 +285,6 @@ impl DataPath {
         let target = cluster.cache.delegated_dirs.child(to.parent, to.name);
         let is_directory = source.kind == FileKind::Directory;
         let moves_directory = is_directory && from.parent != to.parent;
-        // A directory's entries stay cached after its return only if the leader knew it. Without
-        // them, the rename would invalidate all files' attributes. It follows the journal anyway.
-        let journal = &cluster.requests.journal;
-        if moves_directory && (journal.creates(from.parent) || journal.creates(to.parent)) {
-            return Err(WaitReason::Journal);
-        }
         // A directory must not be moved into itself. Only the leader can rule that out.
         require(mode != RenameMode::Exchange && !moves_directory)?;
         require(target.into_iter().chain([source]).all(|child| may_unlink(cluster, child)))?;
