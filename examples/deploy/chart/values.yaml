@@ -67,6 +67,8 @@ nodes:
 mount:
   # Store the data of all volumes compressed. Quotas still count it in full.
   compress: false
+  # Make closed files and changed names survive the loss of their machine. Use it on spot machines.
+  durable: false
   # Additional mount options, such as cache=1GiB, or idmap for pods with `hostUsers: false`.
   options: []
   # A limit would throttle or break every volume on the machine. The pod's priority class already

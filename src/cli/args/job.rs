@@ -54,6 +54,9 @@ pub struct Start {
     /// Store the data compressed (LZ4), as with `dfs-mount -o compress`
     #[arg(long)]
     pub compress: bool,
+    /// Make closed files and changed names survive a host's loss, as with `dfs-mount -o durable`
+    #[arg(long)]
+    pub durable: bool,
     /// Options for every mount, as for `dfs-mount -o`, such as cache=1GiB
     #[arg(short = 'o', long, value_name = "OPT,...")]
     pub mount_options: Vec<String>,
@@ -129,7 +132,7 @@ impl Start {
     /// check the values themselves.
     pub fn check_options(&self, directory: &Path) -> Result<(), Failure> {
         if self.no_mount && !self.mount_arguments().is_empty() {
-            warn("-o and --compress have no effect with --no-mount".into());
+            warn("-o, --compress and --durable have no effect with --no-mount".into());
         }
         let point = (!self.no_mount).then_some(directory);
         let check = |flag: &str, option: &str, refusal: fn(&str) -> Option<String>| {
@@ -165,7 +168,9 @@ impl Start {
     /// Returns the arguments of `dfs-mount` that are the same on all hosts.
     pub fn mount_arguments(&self) -> Vec<String> {
         let options = self.mount_options.iter().map(|list| format!("-o={list}"));
-        options.chain(self.compress.then(|| "--compress".into())).collect()
+        let switches = [(self.compress, "--compress"), (self.durable, "--durable")];
+        let given = switches.into_iter().filter(|(is_given, _)| *is_given);
+        options.chain(given.map(|(_, switch)| switch.into())).collect()
     }
 
     /// The size of each mount's cache.

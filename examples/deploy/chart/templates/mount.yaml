@@ -5,6 +5,9 @@
 {{- if .Values.mount.compress }}
 {{- $required = append $required "compress" }}
 {{- end }}
+{{- if .Values.mount.durable }}
+{{- $required = append $required "durable" }}
+{{- end }}
 {{- $options := join "," (append $required (join "," .Values.mount.options) | compact) }}
 {{- if contains ",snapdir" $options }}
 {{- fail "mount.options: snapdir would let pods keep data outside their volume's quota" }}
