@@ -52,7 +52,7 @@ impl Namespace {
     }
 
     /// The directory and its ancestors, innermost first.
-    pub(super) fn path_to_root(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn path_to_root(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
         let parent_of = |ino: &InodeId| self.parent(*ino).filter(|parent| parent != ino);
         std::iter::successors(Some(directory), parent_of).take(DEPTH_MAX)
     }

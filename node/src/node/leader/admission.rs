@@ -360,11 +360,7 @@ impl Admission {
             let moves = lock_set::moves(op);
             return match queue.subtrees.block_conflicting(namespace, id, &moves, &changed) {
                 true => Decision::Wait,
-                // Check again, because a subtree operation may have started after this request
-                // arrived.
-                false if self.acquires_in_busy_subtree(io, namespace, id) => {
-                    Decision::DenyDelegation
-                }
+                false if self.acquires_newly_used(io, namespace, id) => Decision::DenyDelegation,
                 false => Decision::Propose,
             };
         };
@@ -409,11 +405,30 @@ impl Admission {
         }
     }
 
-    /// Whether the operation requests a write delegation inside the target of a subtree operation.
-    fn acquires_in_busy_subtree(&self, io: &Io, namespace: &Namespace, id: OpId) -> bool {
+    /// Checks a request for write delegations again. While it waited, a subtree operation may have
+    /// started, or a reclaim may have shown a path to be in use.
+    fn acquires_newly_used(&self, io: &Io, namespace: &Namespace, id: OpId) -> bool {
         let lock_set = self.caching.queue.get(id).and_then(|op| op.lock_set.as_ref());
         let mut acquired = lock_set.iter().flat_map(|lock_set| &lock_set.acquires);
-        acquired.any(|ino| self.is_in_busy_subtree(io, namespace, *ino))
+        acquired.any(|&ino| {
+            self.is_in_busy_subtree(io, namespace, ino)
+                || self.is_on_others_path(io, namespace, id.session, ino)
+        })
+    }
+
+    fn is_on_others_path(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        session: SessionId,
+        ino: InodeId,
+    ) -> bool {
+        let Caching { paths, delegations, .. } = &self.caching;
+        let is_denied = paths.denies_delegation(io.now, namespace, delegations, session, ino);
+        if is_denied {
+            tracing::debug!(%session, %ino, "not delegating a directory on another session's path");
+        }
+        is_denied
     }
 
     /// Whether a subtree operation blocks write delegations on the inode.
@@ -494,13 +509,15 @@ impl Admission {
     /// Whether other sessions are changing or locking the file, or waiting to, which rules out a
     /// write delegation. Readers and open descriptors do not prevent the delegation: they only lose
     /// their cache, and their next access recalls the delegation. A directory whose files others
-    /// cache is the exception, because they would lose all of them.
+    /// cache is one exception, because they would lose all of them. The other is a directory on
+    /// their way to a subdirectory.
     fn is_in_use(&self, io: &Io, namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
         let queue = &self.caching.queue;
         queue.is_changed_by_other(session, ino)
             || queue.recalls.is_write_recalled(session, ino)
             || queue.recalls.contention.has_alternating_writers(ino)
             || self.is_in_busy_subtree(io, namespace, ino)
+            || self.is_on_others_path(io, namespace, session, ino)
             || !namespace.quota_allows_delegation(session, ino)
             || self.may_ignore_default_acl(io, namespace, session, ino)
             || self.is_quota_awaited(namespace, ino)
@@ -611,6 +628,7 @@ impl Admission {
         } else {
             self.query(io, metadata, session, &query).map(|mut answer| {
                 let namespace = &metadata.namespace;
+                self.caching.paths.on_query(io.now, namespace, session, &query, &answer);
                 let grants =
                     self.caching.grant_for_query(io, namespace, link, session, &query, &mut answer);
                 if let (Query::Attributes { ino }, &QueryReply::Attributes(found)) =
@@ -765,9 +783,13 @@ impl Admission {
                 }
                 Ok(QueryReply::Done)
             }
-            Query::Reclaim { term, open, rights, last } => self
-                .reclaim(namespace, *term, session, open, rights, *last)
-                .map(|()| QueryReply::Done),
+            Query::Reclaim { term, open, rights, last } => {
+                for (ino, _) in rights.iter().filter(|(_, it)| it.contains(Delegation::NAMES)) {
+                    self.caching.paths.on_use(io.now, namespace, session, *ino);
+                }
+                self.reclaim(namespace, *term, session, open, rights, *last)?;
+                Ok(QueryReply::Done)
+            }
             Query::Space => Ok(QueryReply::Space(self.absences.space(io.now, namespace))),
             Query::SpaceIn(Needs(ino)) => {
                 let space = self.absences.space(io.now, namespace);

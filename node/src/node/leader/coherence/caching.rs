@@ -22,6 +22,7 @@ use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::{LEASE_EXPIRES_AFTER, Leases};
 use super::lock_set;
+use super::paths_in_use::PathsInUse;
 use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter, claim_recall};
 use super::reclaims::PendingReclaims;
@@ -50,6 +51,7 @@ pub struct Caching {
     pub delegations: DelegationTable,
     pub(crate) covered_files: CoveredFiles,
     pub queue: AdmissionQueue,
+    pub(crate) paths: PathsInUse,
     pub(crate) reaping: Reaping,
     pub(crate) releases: Releases,
     /// The silent sessions that forks and snapshots have skipped since the last round of tasks.
@@ -72,6 +74,7 @@ impl Caching {
             delegations: DelegationTable::new(table_max(&metadata.namespace)),
             covered_files: CoveredFiles::default(),
             queue: AdmissionQueue::default(),
+            paths: PathsInUse::default(),
             reaping: Reaping::default(),
             releases: Releases::default(),
             newly_skipped: BTreeSet::new(),
@@ -316,6 +319,7 @@ impl Caching {
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.contention.expire(now);
         self.covered_files.expire_pages(now);
+        self.paths.expire(now);
         // Stop waiting for reclaims once the leases of earlier terms have expired. This is safe
         // because a renewal extends a session's delegations only after its reclaim.
         if self.leases.are_earlier_expired(now) {

@@ -8,6 +8,7 @@ pub(crate) mod covered_files;
 pub(crate) mod delegations;
 pub(crate) mod leases;
 pub(crate) mod lock_set;
+pub(crate) mod paths_in_use;
 pub(crate) mod reaping;
 pub(crate) mod recalls;
 pub(crate) mod reclaims;
