@@ -133,6 +133,25 @@ fn o_sync_write_survives_mount_crash() {
 }
 
 #[test]
+fn finished_work_survives_mount_crash() {
+    require!(Fuse);
+    let (cluster, renamer, other) = two_mounts();
+    let durable = Mount::with(&cluster, &["-o", "durable"]);
+    let bytes = random_bytes(4, 70_000);
+
+    fs::create_dir_all(renamer.path().join("attempt/part")).unwrap();
+    fs::write(renamer.path().join("attempt/part/f"), &bytes).unwrap();
+    fs::create_dir(durable.path().join("out")).unwrap();
+    fs::rename(renamer.path().join("attempt"), renamer.path().join("task")).unwrap();
+    renamer.signal(libc::SIGKILL);
+    fs::write(durable.path().join("out/f"), &bytes).unwrap();
+    durable.signal(libc::SIGKILL);
+
+    assert_same(&other.path().join("task/part/f"), &bytes);
+    assert_same(&other.path().join("out/f"), &bytes);
+}
+
+#[test]
 fn dirty_data_survives_node_crash() {
     require!(Fuse);
     for victim in ["leader", "another"] {

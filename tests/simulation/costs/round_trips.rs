@@ -359,3 +359,52 @@ fn moving_a_new_directory_keeps_its_files_cached() {
         cluster.round_trips(|cluster| cluster.walk_tree(client, unpacked, |_, _| Vec::new()));
     assert!(trips <= 2, "{trips} round trips");
 }
+
+#[test]
+fn directory_rename_takes_few_round_trips_and_skips_unrelated_writes() {
+    let mut cluster = Cluster::distant(97);
+    let client = cluster.writeback_client();
+    let job = cluster.add(client, ROOT, "job", NewKind::Directory);
+    let sibling = cluster.add(client, job, "sibling", NewKind::Directory);
+    let unrelated = [(ROOT, "a"), (job, "b"), (sibling, "c")]
+        .map(|(parent, text)| cluster.add(client, parent, text, NewKind::File));
+
+    // This opens the connections for uploads.
+    let warm = cluster.add(client, job, "warm", NewKind::File);
+    cluster.write(client, warm, 0, &content(1, 4 << 20));
+    cluster.call(client, Call::Flush);
+
+    // The first rename is journaled, and the second goes to the leader.
+    for to_parent in [job, ROOT] {
+        cluster.run.run_for(10 * ROUND_TRIP);
+        let attempt = cluster.add(client, job, "attempt", NewKind::Directory);
+        for number in 0..4 {
+            let ino = cluster.add(client, attempt, &number.to_string(), NewKind::File);
+            cluster.write(client, ino, 0, &content(ino.0, 50_000));
+            cluster.close(client, ino);
+        }
+        unrelated.iter().for_each(|ino| cluster.write(client, *ino, 0, &content(ino.0, 50_000)));
+
+        let (from_name, to_name, mode) = (name("attempt"), name("task"), RenameMode::Replace);
+        let op = Op::Rename { from_parent: job, from_name, to_parent, to_name, mode };
+        let trips = cluster.round_trips(|cluster| _ = cluster.call(client, Call::Op(op)));
+
+        // The creates, the data and the rename each take one to the leader and one for Raft.
+        assert!(trips <= 7, "{trips} round trips to {to_parent}");
+        let namespace = cluster.leader().namespace();
+        assert_eq!(unrelated.map(|ino| namespace.attributes(ino).unwrap().size), [0; 3]);
+    }
+}
+
+#[test]
+fn program_that_keeps_syncing_its_directory_keeps_the_delegation() {
+    let mut cluster = Cluster::distant(98);
+    let client = cluster.writeback_client();
+    let table = cluster.add(client, ROOT, "table", NewKind::Directory);
+    for number in 0..20 {
+        cluster.add(client, table, &number.to_string(), NewKind::File);
+        cluster.call(client, Call::Flush);
+        cluster.run.run_for(300 * MILLISECOND);
+        assert!(cluster.leader().namespace().writer(table).is_some());
+    }
+}

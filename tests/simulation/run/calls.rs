@@ -1,5 +1,8 @@
 //! Scripted client calls, which can run alongside the random workloads.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
 use dfs_client::internal::DataCall;
 use dfs_client::{Call, Reply};
 use dfs_proto::status::Status;
@@ -7,6 +10,8 @@ use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
 use super::{Pid, Run, SCRIPT_TOKENS, SECOND};
+use crate::kernel::Kernel;
+use crate::world::MILLISECOND;
 
 impl Run {
     /// Makes a call and waits for its reply.
@@ -85,6 +90,29 @@ impl Run {
             }
             assert!(self.world.now < until, "a call never completed");
             self.step(until);
+        }
+    }
+
+    /// Runs a program on the mount's machine.
+    pub fn program<T: 'static>(
+        &mut self,
+        mount: Pid,
+        work: impl AsyncFnOnce(&Kernel) -> T + 'static,
+    ) -> T {
+        let result = Rc::new(Cell::new(None));
+        let slot = result.clone();
+        let program = async move |kernel| slot.set(Some(work(&kernel).await));
+        self.world.mount(mount).start_process(program);
+        // Any call wakes the mount.
+        self.send(mount, Call::Map);
+
+        let deadline = self.world.now + 60 * SECOND;
+        loop {
+            if let Some(result) = result.take() {
+                return result;
+            }
+            assert!(self.world.now < deadline, "a program is blocked");
+            self.run_for(MILLISECOND);
         }
     }
 }

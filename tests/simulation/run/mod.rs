@@ -161,6 +161,9 @@ impl Run {
                 let node = plan.address(client % plan.nodes.len());
                 world.local_nodes.insert(plan.client_host(client), node);
             }
+            if plan.seed.is_multiple_of(7) {
+                world.durable_clients.insert(plan.client_host(1));
+            }
             world.placement =
                 plan.seed.is_multiple_of(5).then_some(dfs_client::internal::Placement::Local);
         }

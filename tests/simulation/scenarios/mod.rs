@@ -24,4 +24,5 @@ mod revocation;
 mod save_pins;
 mod shedding;
 mod streams;
+mod vanished_workers;
 pub mod workers;

@@ -51,7 +51,7 @@ pub(super) fn quiet_plan(seed: u64) -> Plan {
     }
 }
 
-fn stat(ino: InodeId) -> Call {
+pub(super) fn stat(ino: InodeId) -> Call {
     Call::Query(Query::Attributes { ino })
 }
 

@@ -126,6 +126,8 @@ pub struct World {
     pub writeback: bool,
     /// Which of the new clients and mounts compress.
     pub compression: Compression,
+    /// The hosts whose clients have `-o durable`.
+    pub durable_clients: BTreeSet<Host>,
     /// The [`Mount::kill_after`] of all mounts while the workloads run.
     pub kill_after: Option<std::time::Duration>,
     /// How often each client was told that its chunks lack replicas, since its last call ended.
@@ -233,6 +235,7 @@ impl World {
             caches: false,
             writeback: false,
             compression: Compression::None,
+            durable_clients: BTreeSet::new(),
             cache_bytes: None,
             delegations_max: u32::MAX,
             workers: None,
@@ -353,6 +356,7 @@ impl World {
             hosts,
             placement,
             compresses,
+            is_durable: self.durable_clients.contains(&host),
             revoke_after,
             ..Environment::default()
         });

@@ -1,7 +1,8 @@
 //! Records the changes to one directory tree, and checks that they explain its final contents.
 //!
 //! If a client dies or loses its session, its latest local changes may be lost. A change must
-//! survive if it was flushed, observed by another client, or executed by the leader.
+//! survive if it was flushed, observed by another client, or executed by the leader. So must the
+//! rename of a directory, with all that its client had changed below it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -30,7 +31,7 @@ pub struct Entry {
     pub is_uncertain: bool,
     /// Inodes that the change affects.
     touched: Vec<InodeId>,
-    /// Files that were renamed or linked.
+    /// Inodes that were renamed or linked, and those below them.
     published: Vec<InodeId>,
 }
 
@@ -112,7 +113,12 @@ impl Tree {
         // same inode.
         touched.extend((new_ino != InodeId(0)).then_some(new_ino));
         let published = before.published(&change);
+        let renames_directory = published.iter().any(|ino| before.is_directory(*ino));
+        let published = Vec::from_iter(published.iter().flat_map(|ino| before.subtree(*ino)));
         let is_uncertain = state.is_none();
+        if renames_directory && !is_uncertain && !self.lost.contains(&client) {
+            raise(&mut self.metadata_flushed, client, self.log.len() + 1);
+        }
         if !is_local && !is_uncertain {
             self.note_seen(NO_CLIENT, self.log.len(), &touched);
         }

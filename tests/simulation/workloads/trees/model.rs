@@ -87,7 +87,7 @@ impl State {
         touched.into_iter().flatten().collect()
     }
 
-    /// The files that the change renames or links.
+    /// The inodes that the change renames or links.
     pub fn published(&self, change: &Change) -> Vec<InodeId> {
         match change {
             Change::Op(Op::Link { ino, .. }) => vec![*ino],
@@ -102,6 +102,12 @@ impl State {
             }
             _ => Vec::new(),
         }
+    }
+
+    /// The inode, and all those below it.
+    pub fn subtree(&self, top: InodeId) -> Vec<InodeId> {
+        let children = self.inodes.get(&top).into_iter().flat_map(|it| it.entries.values());
+        children.flat_map(|child| self.subtree(*child)).chain([top]).collect()
     }
 
     fn change(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) {

@@ -1,0 +1,334 @@
+//! A worker's machine can vanish at any moment, so its mount must not keep finished work to itself.
+//!
+//! 1. When the rename of a directory returns, the cluster has it, and everything below it.
+//! 2. With `durable`, the same holds for every close and every change of a name.
+//! 3. Two seconds after a directory's fsync, the mount blocks nobody beyond its lease. It never
+//!    blocks the way to another machine's directory.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use dfs_client::Call;
+use dfs_proto::level::Level;
+use dfs_proto::random::Random;
+use dfs_proto::types::{InodeId, Name, ROOT};
+use dfs_proto::wire::namespace::{NewKind, Op, Query, RenameMode, WriteAt};
+
+use super::patience::{quiet_plan, stat};
+use crate::calls::{create, name, read, rename, write};
+use crate::plan::{Fault, LEADER, Plan};
+use crate::run::Run;
+use crate::with_seeds;
+use crate::world::network::{Pid, Speed};
+use crate::world::{Death, MILLISECOND, SECOND};
+
+/// A lease, and some round trips.
+const PAUSE_MAX: u64 = 7 * SECOND;
+
+type Entry = (InodeId, Name);
+
+struct Scene {
+    run: Run,
+    random: Random,
+    worker: Pid,
+    other: Pid,
+    top: InodeId,
+    /// Everything below `top`.
+    entries: BTreeMap<Entry, InodeId>,
+    /// The sizes of the files, which only grow.
+    sizes: BTreeMap<InodeId, u64>,
+}
+
+impl Scene {
+    fn new(seed: u64, is_durable: bool) -> Scene {
+        // Slow enough that nothing reaches the leader between a call's return and its check.
+        let speed = Speed { latency_ns: 2 * MILLISECOND, jitter_ns: MILLISECOND, ns_per_byte: 1 };
+        let mut run = Run::new(Plan { speed, ..quiet_plan(seed) }, None);
+        run.form();
+        run.run_until(60 * SECOND, "the level", |run| (run.level() < Level::OWN).then(String::new));
+
+        run.world.writeback = true;
+        let other = run.start_client(1);
+        let (host, nodes) = (run.plan.client_host(0), (0..3).map(|it| run.plan.address(it)));
+        run.world.durable_clients.extend(is_durable.then_some(host));
+        let worker = run.world.start_mount(host, nodes.collect());
+        run.run_for(2 * SECOND);
+
+        let top = run.create(other, ROOT, "jobs", NewKind::Directory);
+        let (entries, sizes) = Default::default();
+        Scene { run, random: Random::new(seed), worker, other, top, entries, sizes }
+    }
+
+    fn pick<T: Clone>(&mut self, items: Vec<T>) -> Option<T> {
+        items.get(self.random.below(items.len().max(1) as u64) as usize).cloned()
+    }
+
+    /// The entries below the directory, at any depth.
+    fn below(&self, directory: InodeId) -> Vec<(Entry, InodeId)> {
+        let mut found = Vec::new();
+        for (entry, &ino) in self.entries.iter().filter(|(entry, _)| entry.0 == directory) {
+            found.push((entry.clone(), ino));
+            found.extend(self.below(ino));
+        }
+        found
+    }
+
+    /// An unused name that is not in or below `excluded`.
+    fn new_entry(&mut self, excluded: InodeId) -> Entry {
+        let inside = self.below(excluded);
+        let is_eligible = |ino: &InodeId| {
+            !self.sizes.contains_key(ino)
+                && *ino != excluded
+                && inside.iter().all(|(_, other)| other != ino)
+        };
+        let directories = self.entries.values().copied().filter(is_eligible).chain([self.top]);
+        let parent = self.pick(directories.collect()).unwrap();
+        (parent, name(&self.random.next().to_string()))
+    }
+
+    fn make(&mut self, entry: Entry, kind: NewKind) -> InodeId {
+        let (is_file, (parent, name)) = (kind == NewKind::File, entry.clone());
+        let ino = self.run.program(self.worker, async move |kernel| {
+            kernel.call(stat(parent), 1).await.unwrap();
+            kernel.make(parent, &name, kind).await
+        });
+        self.entries.insert(entry, ino);
+        if is_file {
+            self.sizes.insert(ino, 0);
+        }
+        ino
+    }
+
+    fn append(&mut self, ino: InodeId, closes: bool) {
+        let length = self.pick(vec![10, 3000, 40_000]).unwrap();
+        // Through a file handle, the mount does not learn where the file is.
+        let find = match self.entry_of(ino).filter(|_| self.random.chance(1, 2)) {
+            Some((parent, name)) => Call::Query(Query::Lookup { parent, name }),
+            None => stat(ino),
+        };
+
+        self.run.program(self.worker, async move |kernel| {
+            kernel.call(find, 1).await.unwrap();
+            let file = kernel.open(ino, libc::O_WRONLY | libc::O_APPEND).await.unwrap();
+            // The first writes may be needed to acquire the delegation.
+            for _ in 0..4 {
+                kernel.write(file, WriteAt::End, vec![7; length].into()).await.unwrap();
+            }
+            if closes {
+                kernel.close(file).await.unwrap();
+            }
+        });
+        *self.sizes.get_mut(&ino).unwrap() += 4 * length as u64;
+    }
+
+    fn rename(&mut self, client: Pid, from: Entry, to: Entry) {
+        let ino = self.entries.remove(&from).unwrap();
+        self.entries.insert(to.clone(), ino);
+        let ((from_parent, from_name), (to_parent, to_name)) = (from, to);
+        let mode = RenameMode::Replace;
+        let op = Op::Rename { from_parent, from_name, to_parent, to_name, mode };
+        self.run.call_ok(client, Call::Op(op));
+    }
+
+    /// The other machine looks up the directory's path. Until then, the cluster may not know it.
+    fn visit(&mut self, directory: InodeId) {
+        if let Some((parent, name)) = self.entry_of(directory) {
+            self.visit(parent);
+            self.run.call_ok(self.other, Call::Query(Query::Lookup { parent, name }));
+        }
+    }
+
+    fn entry_of(&self, ino: InodeId) -> Option<Entry> {
+        self.entries.iter().find(|(_, it)| **it == ino).map(|(entry, _)| entry.clone())
+    }
+
+    /// Makes a random change, and checks rule 1.
+    fn step(&mut self, may_leave_open: bool) {
+        let existing = self.pick(Vec::from_iter(self.entries.clone()));
+        let file = self.pick(self.sizes.keys().copied().collect());
+        let closes = !may_leave_open || self.random.chance(3, 4);
+        let mut new = self.new_entry(existing.as_ref().map_or(InodeId(0), |(_, ino)| *ino));
+
+        match (self.random.below(20), existing, file) {
+            (0..=4, Some((entry, ino)), _) => {
+                if self.random.chance(1, 2) {
+                    new.0 = entry.0;
+                }
+                self.rename(self.worker, entry, new.clone());
+                if !self.sizes.contains_key(&ino) {
+                    self.assert_committed([(new, ino)].into_iter().chain(self.below(ino)));
+                }
+            }
+            (5, Some((entry, _)), _) => {
+                self.visit(entry.0);
+                self.visit(new.0);
+                self.rename(self.other, entry, new);
+                self.run.call_ok(self.other, Call::Flush);
+            }
+            (6, ..) => self.visit(new.0),
+            (7, _, Some(ino)) => {
+                self.entries.insert(new.clone(), ino);
+                let (parent, name) = new;
+                self.run.call_ok(self.worker, Call::Op(Op::Link { ino, parent, name }));
+            }
+            (8, ..) => {
+                let pause = self.pick(vec![300 * MILLISECOND, 3 * SECOND]).unwrap();
+                self.run.run_for(pause);
+            }
+            (9..=12, _, Some(ino)) => self.append(ino, closes),
+            (13..=15, ..) => {
+                let ino = self.make(new, NewKind::File);
+                self.append(ino, closes);
+            }
+            _ => _ = self.make(new, NewKind::Directory),
+        }
+    }
+
+    #[track_caller]
+    fn assert_committed(&self, entries: impl IntoIterator<Item = (Entry, InodeId)>) {
+        let namespace = self.run.namespace();
+        for ((parent, name), ino) in entries {
+            assert_eq!(namespace.child(parent, &name), Some(ino), "the cluster lacks {name}");
+            if let Some(size) = self.sizes.get(&ino) {
+                assert_eq!(namespace.attributes(ino).unwrap().size, *size, "{ino} is incomplete");
+            }
+        }
+    }
+
+    /// Removes the worker's machine, and checks that no call of the other one waits for long.
+    fn vanish_before(&mut self, calls: impl IntoIterator<Item = Call>) {
+        self.run.world.kill(self.worker, Death::PowerLoss);
+        for call in calls {
+            let began = self.run.world.now;
+            self.run.call_ok(self.other, call.clone());
+            assert!(self.run.world.now - began < PAUSE_MAX, "{call:?} was blocked");
+        }
+    }
+
+    /// Lookups, which need both the directory and the inode.
+    fn lookups_below(&self, directory: InodeId) -> Vec<Call> {
+        let lookup = |((parent, name), _)| Call::Query(Query::Lookup { parent, name });
+        self.below(directory).into_iter().map(lookup).collect()
+    }
+}
+
+#[test]
+fn renaming_a_directory_commits_it() {
+    with_seeds(24, |seed| {
+        let mut scene = Scene::new(seed, false);
+        (0..150).for_each(|_| scene.step(true));
+    });
+}
+
+#[test]
+fn committed_task_is_complete_and_free_for_others() {
+    with_seeds(8, |seed| {
+        let mut scene = Scene::new(seed, false);
+        let attempt = scene.make((ROOT, name("attempt")), NewKind::Directory);
+        let part = scene.make((attempt, name("part")), NewKind::Directory);
+        let [written, mapped] = ["a", "b"].map(|it| scene.make((part, name(it)), NewKind::File));
+        scene.append(written, true);
+        scene.run.program(scene.worker, async move |kernel| {
+            kernel.call(stat(mapped), 1).await.unwrap();
+            let file = kernel.open(mapped, libc::O_RDWR).await.unwrap();
+            kernel.write(file, WriteAt::Offset(0), Bytes::from("old")).await.unwrap();
+            kernel.store(kernel.map(file).await.unwrap(), 0, b"new").await.unwrap();
+        });
+
+        scene.rename(scene.worker, (ROOT, name("attempt")), (scene.top, name("task")));
+        scene.run.run_for(20 * MILLISECOND);
+
+        scene.entries.retain(|_, ino| *ino != mapped);
+        scene.vanish_before(scene.lookups_below(scene.top));
+        scene.assert_committed(scene.below(scene.top));
+        assert_eq!(read(&mut scene.run, scene.other, mapped), "new");
+    });
+}
+
+#[test]
+fn durable_mount_keeps_nothing_to_itself() {
+    with_seeds(8, |seed| {
+        let mut scene = Scene::new(seed, true);
+        for _ in 0..60 {
+            scene.step(false);
+            scene.assert_committed(scene.below(scene.top));
+        }
+
+        // Linux releases a file only after `close` has returned.
+        scene.run.run_for(100 * MILLISECOND);
+        scene.vanish_before(scene.lookups_below(scene.top));
+    });
+}
+
+#[test]
+fn synced_mount_blocks_nobody() {
+    with_seeds(12, |seed| {
+        let mut scene = Scene::new(seed, false);
+        for _ in 0..10 {
+            let entry = scene.new_entry(InodeId(0));
+            let directory = scene.make(entry, NewKind::Directory);
+            let file = scene.make((directory, name("log")), NewKind::File);
+            let closes = scene.random.chance(1, 2);
+            scene.append(file, closes);
+            scene.run.run_for(scene.random.below(200 * MILLISECOND));
+        }
+
+        let top = scene.top;
+        scene.run.program(scene.worker, async move |kernel| {
+            kernel.call(stat(top), 1).await.unwrap();
+            kernel.sync_and_close(kernel.open_directory(top).await.unwrap()).await.unwrap()
+        });
+        scene.run.run_for(2 * SECOND);
+
+        let session = scene.run.world.session_of(scene.worker).unwrap();
+        assert_eq!(scene.run.namespace().reserved(session), 0, "it would block a full cluster");
+        scene.vanish_before(scene.lookups_below(top));
+    });
+}
+
+#[test]
+fn idle_open_file_blocks_nobody() {
+    let mut scene = Scene::new(1, false);
+    let log = scene.make((scene.top, name("log")), NewKind::File);
+    scene.append(log, false);
+    scene.run.call_ok(scene.worker, Call::Sync { ino: log });
+
+    scene.run.run_for(15 * SECOND);
+    scene.vanish_before(scene.lookups_below(scene.top));
+}
+
+#[test]
+fn way_to_another_machines_directory_stays_open() {
+    with_seeds(24, |seed| {
+        let mut scene = Scene::new(seed, false);
+        let (worker, other, jobs) = (scene.worker, scene.other, scene.top);
+        let creator = scene.pick(vec![worker, other]).unwrap();
+        let team = scene.run.create(creator, jobs, "team", NewKind::Directory);
+        let own = scene.run.create(creator, team, "own", NewKind::Directory);
+        let path = [(ROOT, "jobs"), (jobs, "team"), (team, "own"), (own, "input")]
+            .map(|(parent, text)| Call::Query(Query::Lookup { parent, name: name(text) }));
+        scene.run.create(creator, own, "input", NewKind::File);
+        path.iter().for_each(|lookup| _ = scene.run.call_ok(other, lookup.clone()));
+
+        // Only a client with a cache tells a new leader what it was using.
+        if scene.run.world.caches && scene.random.chance(1, 2) {
+            let (death, restart_after) = (Death::Killed, SECOND);
+            scene.run.begin(Fault::Crash { host: LEADER, death, restart_after });
+        }
+        let pause = scene.pick(vec![0, SECOND, 20 * SECOND]).unwrap();
+        scene.run.run_for(pause);
+
+        // The worker vanishes in the middle of its changes.
+        for number in 0..10 + scene.random.below(30) {
+            let (parent, text) = (scene.pick(vec![jobs, team]).unwrap(), number.to_string());
+            if scene.random.chance(1, 3) {
+                scene.run.call_ok(worker, create(parent, &text, NewKind::Directory, 0));
+            } else {
+                let ino = scene.run.create(worker, parent, &text, NewKind::File);
+                scene.run.call_ok(worker, write(ino, &Bytes::from("7")));
+                scene.run.call_ok(worker, rename(parent, name(&text), name("latest")));
+            }
+        }
+        scene.vanish_before(path);
+    });
+}
