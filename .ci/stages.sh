@@ -146,3 +146,8 @@ stage_engines() {
     examples/deploy/package/build-wheel --dev
     check tests/python/frameworks.sh
 }
+
+stage_spot() {
+    build_programs
+    check env "DFS_SEEDS_FROM=$DFS_FRESH_SEED" tests/engines/run
+}
