@@ -16,7 +16,6 @@ use dfs_proto::link::LinkAction;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::patience::brief_timeout;
 
 use super::kernel_cache::DrainScope;
 use super::ledger::{Key, Ledger, OpenHandle, Record};
@@ -137,7 +136,7 @@ impl Fs {
             Record::Session { token, cached_until } if Some(token) != *session => {
                 let own = self.config_with_members();
                 let mut config = dfs_client::Config::with_token(own.nodes, token.into());
-                (config.cluster, config.op_timeout) = (own.cluster, brief_timeout(own.op_timeout));
+                config.cluster = own.cluster;
                 Some((config, cached_until))
             }
             _ => None,
