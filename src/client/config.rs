@@ -8,6 +8,8 @@ use dfs_proto::random::Random;
 use dfs_proto::types::{Address, ClusterId, SessionId};
 use dfs_proto::wire::namespace::Op;
 
+use crate::timeouts::Timeouts;
+
 /// Default cache size, suitable for a mount. The blocking API's `Options` default to less.
 pub(crate) const CACHE_BYTES_DEFAULT: usize = 256 << 20;
 /// The layout cache and the directory entry cache each get 1/8 of the cache memory.
@@ -114,15 +116,18 @@ impl Config {
         }
     }
 
-    /// The timeout for `op`. Operations on a whole subtree get a longer default timeout, because
-    /// all mounts must first flush their dirty data in the subtree, which can take minutes. A
-    /// non-default `op_timeout` applies to every operation.
+    /// The timeout for `op`. Operations on a whole subtree get at least two minutes, because all
+    /// mounts must first flush their dirty data in the subtree. An `op_timeout` below 10 s applies
+    /// to every operation.
     pub fn timeout_of(&self, op: &Op) -> Duration {
-        let is_whole_tree =
-            matches!(op, Op::Fork(_) | Op::RemoveTree(_) | Op::Measure(_) | Op::SetQuota(_));
-        match is_whole_tree && self.op_timeout == limits::OP_TIMEOUT {
-            true => limits::FLUSH_WAIT_MAX,
-            false => self.op_timeout,
+        self.timeouts().for_op(op)
+    }
+
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        if self.caches {
+            Timeouts::of_mount(Some(self.op_timeout))
+        } else {
+            Timeouts::of_library(self.op_timeout)
         }
     }
 

@@ -24,6 +24,7 @@ use crate::ids::{CallId, RequestId, TransferId};
 use crate::interface::{Counters, Output};
 use crate::jobs::Jobs;
 use crate::shortage::Shortage;
+use crate::timeouts::Timeouts;
 use crate::wait_state::WaitState;
 
 /// The state of the client's connection to its cluster.
@@ -94,6 +95,7 @@ pub(crate) struct Io {
     /// The time of the input being processed.
     pub(crate) now: Time,
     pub(crate) config: Config,
+    pub(crate) timeouts: Timeouts,
     pub(crate) environment: Environment,
     pub(crate) phase: Phase,
     /// Requests to nodes, and the links that carry them.
@@ -125,6 +127,7 @@ impl Io {
         links.set_token(config.token);
         Io {
             now,
+            timeouts: config.timeouts(),
             config,
             environment: Environment::default(),
             phase: Phase::Discovering,
@@ -161,7 +164,12 @@ impl Io {
 
     /// Returns the deadline of a call that begins or makes progress now.
     pub(crate) fn op_deadline(&self) -> Time {
-        self.now + self.config.op_timeout
+        self.now + self.timeouts.call
+    }
+
+    /// Likewise, for an attempt to transfer a chunk.
+    pub(crate) fn transfer_deadline(&self) -> Time {
+        self.now + self.timeouts.transfer
     }
 
     /// Allocates an identifier. All identifier types share one counter.
@@ -324,7 +332,7 @@ impl Io {
         &mut self,
         tickets: impl Iterator<Item = &'a Ticket>,
     ) -> Time {
-        let timeout = self.brief_timeout();
+        let timeout = self.timeouts.transfer;
         let deadlines = tickets.filter_map(|ticket| self.links.postpone(*ticket, timeout));
         deadlines.max().unwrap_or(Time(0))
     }

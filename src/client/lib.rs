@@ -25,6 +25,7 @@ mod patience;
 mod requests;
 mod shortage;
 mod succession;
+mod timeouts;
 mod unflushed;
 mod wait_state;
 mod writeback;
@@ -85,6 +86,7 @@ pub mod internal {
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
+    pub use crate::timeouts::Timeouts;
     pub use crate::unflushed::{is_unflushed, new_changes, take_lost_inodes};
     use crate::{Client, Error, Options};
 

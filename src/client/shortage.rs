@@ -12,19 +12,14 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-/// Enough to free deleted files and to recall reservations.
-const SPACE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Nodes count as full for this long, which is enough to free deleted files.
+const NODES_FULL_TIME: Duration = Duration::from_secs(10);
 /// Refusals of granted uploads that are further apart belong to different shortages.
 const REFUSAL_GAP: Duration = limits::FULL_WAIT_MAX.saturating_mul(2);
 /// For this long after a write has failed, the file's next writes wait only if they are few.
 const FAILURE_GAP: Duration = Duration::from_secs(1);
 /// Well below the 64 background requests of a FUSE connection that an old release has set up.
 const WAITING_MAX: usize = 16;
-
-/// How long a call waits for space that may be coming, before it fails with `NoSpace`.
-pub(crate) fn space_timeout(op_timeout: Duration) -> Duration {
-    op_timeout.min(SPACE_WAIT_MAX)
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct Shortage {
@@ -52,7 +47,7 @@ impl Shortage {
 
     /// Called when an upload has ended for lack of space.
     pub(crate) fn on_nodes_full(&mut self, now: Time) {
-        self.nodes_full_until = now + SPACE_WAIT_MAX;
+        self.nodes_full_until = now + NODES_FULL_TIME;
     }
 
     pub(crate) fn are_nodes_full(&self, now: Time) -> bool {

@@ -1,20 +1,14 @@
 //! What a client has observed of its long waits. `patience` draws the conclusions.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::time::Time;
-use dfs_proto::types::NodeId;
 
 #[derive(Debug, Default)]
 pub(crate) struct WaitState {
     /// When the leader last replied.
     pub(crate) heard_at: Option<Time>,
     pub(crate) is_in_outage: bool,
-    /// The voters that have been found to have exited during this outage.
-    pub(crate) exited: BTreeSet<NodeId>,
-    /// Since when most voters are known to have exited.
-    pub(crate) quorum_exited_at: Option<Time>,
     /// When the first and the latest notice of the current wait for a silent client arrived.
     pub(crate) notices: Option<(Time, Time)>,
     /// Either wait lasted at least until then.
@@ -25,9 +19,7 @@ pub(crate) struct WaitState {
 impl WaitState {
     pub(crate) fn on_leader_reply(&mut self, now: Time) {
         let heard_at = self.heard_at.replace(now).unwrap_or(now);
-        self.quorum_exited_at = None;
         if std::mem::take(&mut self.is_in_outage) {
-            self.exited.clear();
             self.waited_until = now;
             let seconds = now.since(heard_at).as_secs();
             tracing::warn!(seconds, "the cluster responds again; calls have stopped waiting");
@@ -44,7 +36,7 @@ impl WaitState {
     }
 
     pub(crate) fn on_pause(&mut self, pause: Duration) {
-        let times = [&mut self.heard_at, &mut self.quorum_exited_at, &mut self.exit_began_at];
+        let times = [&mut self.heard_at, &mut self.exit_began_at];
         times.into_iter().flatten().for_each(|time| *time = *time + pause);
     }
 }

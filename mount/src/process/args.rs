@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, Parser};
 use dfs_client::driver;
-use dfs_client::internal::Placement;
+use dfs_client::internal::{Placement, Timeouts};
 use dfs_proto::limits;
 use dfs_proto::types::{Address, Name};
 use dfs_runtime::internal::secret_for;
@@ -49,9 +49,9 @@ struct RawArgs {
     /// permits it
     #[arg(short = 'o', value_name = "OPT,...")]
     options: Vec<String>,
-    /// Fail an operation that makes no progress for this long
-    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_duration)]
-    op_timeout: Duration,
+    /// Fail an operation that makes no progress for this long [default: 2m]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    op_timeout: Option<Duration>,
     /// If this mount stops responding, make other machines wait this long before they take its
     /// locks and discard its buffered writes, from 4s to 10m [default: 90s]
     #[arg(long, value_name = "TIME", value_parser = parse_revoke_after)]
@@ -110,7 +110,8 @@ struct RawArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     break_locks_after: Option<Duration>,
     /// Do not mount, but keep the --supervised mount at MOUNTPOINT open while it has no process.
-    /// Calls wait for a successor for --op-timeout, and then fail until one arrives
+    /// Calls wait for a successor for 10s or the given --op-timeout, and then fail until one
+    /// arrives
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["embedded", "replace", "supervised"])]
     guard: Option<PathBuf>,
     /// Serve this mount's metrics and the cluster status page over HTTP at this address. If the
@@ -307,11 +308,11 @@ pub fn parse(
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let failover_time =
         2 * (limits::SESSION_LEASE + limits::SESSION_MARGIN) + limits::ELECTION_TIMEOUT;
-    if raw.op_timeout < failover_time {
+    let op_timeout = Timeouts::of_mount(raw.op_timeout).call;
+    if op_timeout < failover_time {
         return usage_error(format!(
-            "--op-timeout {:?} is too short: a failover can take {failover_time:?}, so use at \
-             least that",
-            raw.op_timeout
+            "--op-timeout {op_timeout:?} is too short: a failover can take {failover_time:?}, so \
+             use at least that"
         ));
     }
     let (source, point) = match raw.place.as_slice() {
@@ -352,7 +353,7 @@ pub fn parse(
         .or_else(|| options.secret_file.clone())
         .or_else(|| secret_for(nodes, environment("DFS_SECRET_FILE")?.into()))
         .filter(|_| !raw.insecure);
-    let RawArgs { foreground, insecure, op_timeout, wait, log, log_format, log_file, .. } = raw;
+    let RawArgs { foreground, insecure, wait, log, log_format, log_file, .. } = raw;
     Ok(Args {
         cluster,
         point,
@@ -388,6 +389,7 @@ pub(crate) struct ExtraArgs {
     pub break_locks_after: Option<Duration>,
     pub guard: Option<PathBuf>,
     pub revoke_after: Option<Duration>,
+    pub timeouts: Timeouts,
     /// Tells the options that were given from defaults.
     pub matches: ArgMatches,
     pub placement: Option<Placement>,
@@ -414,6 +416,7 @@ pub(crate) fn parse_extra(
         break_locks_after: raw.break_locks_after,
         guard: raw.guard,
         revoke_after: raw.revoke_after,
+        timeouts: Timeouts::of_mount(raw.op_timeout),
         matches,
         placement: raw.placement,
     })
@@ -655,6 +658,15 @@ mod tests {
         let default = parsed("dfs-mount dfs /mnt").unwrap();
         assert_eq!(default.cluster, Cluster::Nodes(Vec::new()));
         assert_eq!((default.op_timeout, default.cache), (Duration::from_secs(120), 256 << 20));
+    }
+
+    #[test]
+    fn given_timeout_counts_even_if_it_equals_the_default() {
+        for (option, seconds) in [("-f", 10), ("--op-timeout=2m", 120), ("-oop_timeout=2m", 120)] {
+            let words = ["dfs-mount", "--guard=/socket", option, "/mnt"].map(OsString::from);
+            let timeouts = parse_extra(&words, |_| None).unwrap().timeouts;
+            assert_eq!(timeouts.startup.as_secs(), seconds, "{option}");
+        }
     }
 
     #[test]

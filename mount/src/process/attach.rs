@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crossbeam_channel::Receiver;
 use dfs_proto::types::{ChunkHash, ClusterId};
-use dfs_proto::wire::internal::patience::brief_timeout;
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
@@ -147,7 +146,7 @@ impl Attachment<'_> {
 
     /// Takes over the mount at the mount point. Returns `None` if there is room for a new one.
     fn adopt(&self) -> Result<Option<ActiveMount>, String> {
-        let Args { point, wait, op_timeout, .. } = self.args;
+        let Args { point, wait, .. } = self.args;
         let shown = point.display();
         // An attempt may take a minute.
         let timeout = |length| Timeout::new(length).with_step(Duration::from_secs(120));
@@ -155,7 +154,7 @@ impl Attachment<'_> {
         let mut lock_patience = break_after.map(timeout);
         let mut patience = timeout(*wait);
         let mut long_patience =
-            timeout(*wait.max(&(brief_timeout(*op_timeout) + break_after.unwrap_or_default())));
+            timeout(*wait.max(&(self.extra.timeouts.startup + break_after.unwrap_or_default())));
         let mut delay = RETRY_DELAY_MIN;
         let mut prepared = None;
         let mut last_reason = String::new();

@@ -25,7 +25,6 @@ use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, ROOT};
-use dfs_proto::wire::internal::patience::brief_timeout;
 use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{Op, Query, SetAttributes};
 use dfs_runtime::clock;
@@ -136,7 +135,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
     dfs_runtime::internal::avoid_oom_killer();
     if let Some(socket) = &extra.guard {
         start_logging(&Args { foreground: true, ..args.clone() })?;
-        return guard::run_service(socket, &args.point, brief_timeout(args.op_timeout))
+        return guard::run_service(socket, &args.point, extra.timeouts.startup)
             .map_err(|error| format!("cannot guard {}: {error}", args.point.display()));
     }
     mounting::check_device()?;
@@ -303,7 +302,7 @@ fn run(
         lifetime_record: FlushRecord::for_lifetime(),
         signals,
         report,
-        op_timeout: brief_timeout(args.op_timeout),
+        startup_timeout: extra.timeouts.startup,
         wait: args.wait,
     };
     let done = match process.serve(args, extra, &nodes, &remote, secret.clone(), announce) {
@@ -458,7 +457,7 @@ fn start_server(
         .map_err(|status| status.text().to_string())?;
 
     let remote = Remote { server, closures };
-    long_waits::watch(remote.clone(), brief_timeout(args.op_timeout), systemd::is_shutting_down)
+    long_waits::watch(remote.clone(), extra.timeouts.operator, systemd::is_shutting_down)
         .map_err(failed)?;
     Ok((remote, thread))
 }
@@ -489,7 +488,7 @@ struct MountProcess {
     signals: Receiver<Signal>,
     /// SIGUSR1, which requests a statistics report in the log.
     report: Receiver<()>,
-    op_timeout: Duration,
+    startup_timeout: Duration,
     /// See [`Args::wait`].
     wait: Duration,
 }
@@ -645,7 +644,7 @@ impl MountProcess {
         let (uid, gid) = (Some(geteuid().as_raw()), Some(getegid().as_raw()));
         let set = SetAttributes { uid, gid, ..SetAttributes::default() };
         let op = Op::SetAttributes { ino: ROOT, set, required_owner: None };
-        self.call_client(dfs_client::Call::Op(op), self.op_timeout + SCHEDULING_DELAY)
+        self.call_client(dfs_client::Call::Op(op), self.startup_timeout + SCHEDULING_DELAY)
     }
 
     /// Tries to continue with a cluster that restores the files of the lost one.
@@ -711,7 +710,7 @@ impl MountProcess {
             status if is_unavailable(status) => format!(
                 "no node responded within {:?} (tried {}{}); start one with dfs-node, or specify \
                 one with --nodes",
-                self.op_timeout.max(self.wait),
+                self.startup_timeout.max(self.wait),
                 tried(),
                 probe::unknown_hosts(nodes)
                     .map_or_else(network_errors, |hosts| format!("; {hosts}"))
@@ -723,7 +722,7 @@ impl MountProcess {
             }
             status => format!("the cluster at {} rejected the mount: {status}", tried()),
         };
-        let step = self.op_timeout + SCHEDULING_DELAY + STATUS_TIMEOUT;
+        let step = self.startup_timeout + SCHEDULING_DELAY + STATUS_TIMEOUT;
         let new_timeout = || Timeout::new(self.wait).with_step(step);
         let mut timeout = new_timeout();
         let unreachable = self.why_unreachable(nodes).map_err(failed)?;
@@ -743,7 +742,7 @@ impl MountProcess {
         }
         while let Err(status) = self.call_client(
             dfs_client::Call::Query(Query::Attributes { ino: ROOT }),
-            self.op_timeout + SCHEDULING_DELAY,
+            self.startup_timeout + SCHEDULING_DELAY,
         ) {
             if status == Status::WrongCluster {
                 start_over()?;
@@ -777,7 +776,7 @@ impl MountProcess {
             }
         }
         match self
-            .call_client(dfs_client::Call::Map, self.op_timeout + SCHEDULING_DELAY)
+            .call_client(dfs_client::Call::Map, self.startup_timeout + SCHEDULING_DELAY)
             .map_err(failed)?
         {
             dfs_client::Reply::Map(map) => Ok(map),
@@ -798,9 +797,9 @@ impl MountProcess {
     fn why_unreachable(&self, nodes: &[Address]) -> Result<Option<Unreachable>, Status> {
         let (sender, answer) = bounded(1);
         let nodes = nodes.to_vec();
-        let op_timeout = self.op_timeout;
+        let timeout = self.startup_timeout;
         // Use a thread, so that a signal can interrupt the wait.
-        let run_probe = move || drop(sender.send(probe::why_unreachable(&nodes, op_timeout)));
+        let run_probe = move || drop(sender.send(probe::why_unreachable(&nodes, timeout)));
         let thread = std::thread::Builder::new().name("reach".into()).spawn(run_probe);
         thread.map_err(|_| Status::Internal)?;
         select! {
@@ -821,7 +820,7 @@ impl MountProcess {
     }
 
     /// Starts a flush and waits for it, which can take a minute or more. The client fails the flush
-    /// after `op_timeout` without progress, and a repeated signal aborts the wait. After a failed
+    /// once it stops making progress, and a repeated signal aborts the wait. After a failed
     /// flush, the next flush is still attempted, because it may save newer data, but it gets only a
     /// short timeout.
     fn await_flush(&mut self) -> CallResult {
@@ -1014,7 +1013,7 @@ mod tests {
             lifetime_record: FlushRecord::for_lifetime(),
             signals,
             report,
-            op_timeout: Duration::ZERO,
+            startup_timeout: Duration::ZERO,
             wait: Duration::ZERO,
         };
         // As in a system shutdown, SIGTERM arrives during the flush that follows the unmount.

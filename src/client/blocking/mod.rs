@@ -75,7 +75,8 @@ const PUT_WINDOW_PIECES: usize = 2 * limits::CLIENT_UPLOAD_BYTES_MAX / STREAM_PI
 /// Settings for [`Client::connect`].
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A call fails after this time without progress.
+    /// A call fails after this time without progress. With 10 s or more, a call that needs the
+    /// files of a disconnected mount also waits for that mount, by default for up to 90 s.
     pub op_timeout: Duration,
     /// Memory budget for cached chunks, directory entries and file layouts.
     pub cache_bytes: usize,

@@ -140,12 +140,12 @@ impl DataPath {
         self.has_flushed = true;
         self.progress_count += 1;
         let now = cluster.now();
-        let timeout = cluster.io.config.op_timeout;
+        let timeout = cluster.io.timeouts.call;
         for call in self.writeback.waits.calls() {
             // `is_committing_for` may scan thousands of files, so run it only for calls that have
             // waited for a while.
             if let Some(running) = self.table.get_mut(call)
-                && running.deadline < now + timeout - cluster.io.brief_timeout() / 2
+                && running.deadline < now + timeout - cluster.io.timeouts.background / 2
                 && self.writeback.is_committing_for(call)
             {
                 running.deadline = now + timeout;

@@ -5,7 +5,7 @@
 //! over: [`crate::requests`] and [`crate::chunks`] repeat them.
 //!
 //! An application's call continues for `op_timeout` without progress, however many attempts that
-//! takes. A lack of space is an answer, though, so it waits only for the shorter [`space_timeout`].
+//! takes. A lack of space is an answer, though, so it waits only for [`Timeouts::space`].
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use dfs_proto::types::InodeId;
 
 use crate::io::Io;
 use crate::requests::RETRIES_MAX;
-use crate::shortage::space_timeout;
+use crate::timeouts::Timeouts;
 
 /// Who gets the error if the change fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,14 +114,14 @@ impl Stall {
         if refusal == Refusal::FreeingSpace && io.awaits_silent_client() {
             (self.waited, self.waited_for_space) = (Duration::ZERO, Duration::ZERO);
         }
-        self.count(io.now, refusal, io.config.op_timeout);
-        let decision = decide(purpose, refusal, *self, io.config.op_timeout);
+        self.count(io.now, refusal, &io.timeouts);
+        let decision = decide(purpose, refusal, *self, &io.timeouts);
         let Stall { refusals, waited, .. } = *self;
         tracing::debug!(%ino, ?purpose, ?refusal, refusals, ?waited, ?decision, "change refused");
         decision
     }
 
-    fn count(&mut self, now: Time, refusal: Refusal, op_timeout: Duration) {
+    fn count(&mut self, now: Time, refusal: Refusal, timeouts: &Timeouts) {
         // The clients that have the grants are making progress, or else their grants expire.
         if refusal == Refusal::GrantsTaken {
             *self = Stall::default();
@@ -132,14 +132,14 @@ impl Stall {
         // One attempt can span an outage, a slow upload or a pause of this process. That says
         // nothing about the refusal, so it uses up only a share of the time.
         let share_of = |timeout: Duration| now.since(at).min(timeout / RETRIES_MAX);
-        self.waited += share_of(op_timeout);
+        self.waited += share_of(timeouts.call);
         if previous.is_for_space() {
-            self.waited_for_space += share_of(space_timeout(op_timeout));
+            self.waited_for_space += share_of(timeouts.space);
         }
     }
 }
 
-fn decide(purpose: Purpose, refusal: Refusal, stall: Stall, op_timeout: Duration) -> Decision {
+fn decide(purpose: Purpose, refusal: Refusal, stall: Stall, timeouts: &Timeouts) -> Decision {
     use Decision::{Fail, Retry, Wait};
 
     let has_retries = stall.refusals <= RETRIES_MAX;
@@ -147,9 +147,9 @@ fn decide(purpose: Purpose, refusal: Refusal, stall: Stall, op_timeout: Duration
         // Each attempt uploads a whole slot to a full cluster.
         (Purpose::Application, Refusal::NoSpaceToCompact) => has_retries,
         (Purpose::Application, _) if refusal.is_for_space() => {
-            stall.waited_for_space < space_timeout(op_timeout)
+            stall.waited_for_space < timeouts.space
         }
-        (Purpose::Application, _) => stall.waited < op_timeout,
+        (Purpose::Application, _) => stall.waited < timeouts.call,
         (Purpose::Writeback, _) => has_retries,
         (Purpose::Compaction, Refusal::Granted | Refusal::MissingReplicas) => has_retries,
         (Purpose::Compaction, _) => false,
@@ -193,9 +193,10 @@ mod tests {
     ) -> Option<(Option<Decision>, u32, Status)> {
         let mut stall = Stall::default();
         let mut last = None;
+        let timeouts = Timeouts::of_library(op_timeout);
         for seconds in 0..1000 {
-            stall.count(Time(0) + seconds * SECOND, refusal, op_timeout);
-            match decide(purpose, refusal, stall, op_timeout) {
+            stall.count(Time(0) + seconds * SECOND, refusal, &timeouts);
+            match decide(purpose, refusal, stall, &timeouts) {
                 Decision::Fail(status) => return Some((last, seconds, status)),
                 decision => last = Some(decision),
             }
@@ -244,11 +245,12 @@ mod tests {
 
     #[test]
     fn outage_does_not_use_up_the_wait_for_space() {
+        let timeouts = Timeouts::of_library(OP_TIMEOUT);
         let mut stall = Stall::default();
         for seconds in [0, 60, 61] {
-            stall.count(Time(0) + seconds * SECOND, Refusal::FreeingSpace, OP_TIMEOUT);
+            stall.count(Time(0) + seconds * SECOND, Refusal::FreeingSpace, &timeouts);
         }
 
-        assert_eq!(decide(Application, Refusal::FreeingSpace, stall, OP_TIMEOUT), Decision::Wait);
+        assert_eq!(decide(Application, Refusal::FreeingSpace, stall, &timeouts), Decision::Wait);
     }
 }

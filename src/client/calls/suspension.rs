@@ -83,7 +83,7 @@ impl Calls {
             || backlog.journal_entry.is_some_and(can_apply)
             || dirty.files().any(can_commit);
         let stalled = earlier.filter(|earlier| earlier.backlog == backlog);
-        let deadline = stalled.map_or(cluster.io.brief_deadline(), |earlier| earlier.deadline);
+        let deadline = stalled.map_or(cluster.io.transfer_deadline(), |earlier| earlier.deadline);
         *salvage = Some(Salvage { has_lost_locks, backlog, deadline });
         let now = cluster.now();
         if is_flushing && now < deadline {

@@ -140,7 +140,7 @@ impl Fetches {
             verifying: 0,
             definitive: true,
             calls: call.into_iter().collect(),
-            deadline: io.brief_deadline(),
+            deadline: io.transfer_deadline(),
         };
         self.in_progress.insert(id, fetch);
         self.advance(io, loads, id);
@@ -211,7 +211,7 @@ impl Fetches {
         tracing::warn!(?hash, %node, "chunk data does not match its hash; trying another replica");
         if let Some(peer) = io.peer(node) {
             let request = Request::Suspect { hash };
-            let timeout = io.brief_timeout();
+            let timeout = io.timeouts.background;
             io.send(&peer, request, Bytes::new(), timeout, Waiter::Ignored);
         }
         self.advance(io, loads, id);

@@ -237,5 +237,5 @@ impl NodeLoads {
 
 /// The time after which a transfer tries every node. A long `op_timeout` must not delay that.
 pub(super) fn hedging_time(io: &Io) -> Duration {
-    (io.config.op_timeout / 2).min(Duration::from_secs(5))
+    io.timeouts.background / 2
 }

@@ -32,7 +32,6 @@ use super::loads::{NodeLoads, Sent, TransferKind, hedging_time};
 use super::local_replicas::LocalReplicas;
 use crate::ids::{CallId, TransferId};
 use crate::io::{Io, Timer, Waiter};
-use crate::shortage::space_timeout;
 
 /// Number of recently uploaded hashes to remember. For a repeated chunk the client first sends only
 /// the hash, because the nodes should already have the data.
@@ -217,8 +216,8 @@ impl Uploads {
             any_failed: false,
             rounds: 0,
             retry_at: io.now,
-            deadline: io.brief_deadline(),
-            spare_time: io.config.op_timeout - io.brief_timeout(),
+            deadline: io.transfer_deadline(),
+            spare_time: io.timeouts.call - io.timeouts.transfer,
             started: false,
             started_at: Time::NEVER,
         };
@@ -244,7 +243,7 @@ impl Uploads {
             self.queue.remove(&id);
             self.small_queue.remove(&id);
             let upload = self.in_progress.get_mut(&id).expect("`remove` also dequeues");
-            upload.deadline = upload.deadline.max(self.progress_at + io.brief_timeout());
+            upload.deadline = upload.deadline.max(self.progress_at + io.timeouts.transfer);
             if !upload.keep_waiting(io) {
                 self.finish(io, loads, id, Outcome::Failed(Status::Unavailable));
                 continue;
@@ -294,7 +293,7 @@ impl Uploads {
                 let bytes = if attempt.hash_only { 0 } else { upload.bytes.len() as u64 };
                 loads.outliers.on_transferred(io.now, node, bytes);
                 upload.receipts.insert(node);
-                upload.deadline = io.brief_deadline();
+                upload.deadline = io.transfer_deadline();
             }
             Err(Status::UnknownChunk) if attempt.hash_only => {
                 upload.hash_only = false;
@@ -361,7 +360,7 @@ impl Uploads {
         let after_node_loss = |wait| self.node_lost_at.map_or(Time(0), |at| at + wait);
         if needed == 0 {
             // No node accepts new chunks.
-            let until = after_node_loss(io.config.op_timeout).min(upload.deadline);
+            let until = after_node_loss(io.timeouts.call).min(upload.deadline);
             if io.now < until {
                 return io.arm(until, Timer::Upload(id));
             }
@@ -435,7 +434,7 @@ impl Uploads {
             // Deleted files count as free shortly before their chunks are removed, so fail with
             // `NoSpace` only if the nodes stay full for a while. Wait longer during an outage, but
             // fail before the deadline turns the error into a timeout.
-            let wait = space_timeout(io.config.op_timeout);
+            let wait = io.timeouts.space;
             let latest = upload.deadline.min(upload.started_at + wait);
             let outage_until = after_node_loss(wait).min(latest - io.config.timing.attempt);
             let full_since = match is_full && upload.is_granted {
@@ -598,7 +597,7 @@ impl Upload {
     /// Moves a deadline that has passed, if there is spare time. Returns false if time is up.
     fn keep_waiting(&mut self, io: &Io) -> bool {
         if io.now >= self.deadline {
-            let extension = self.spare_time.min(io.brief_deadline().since(self.deadline));
+            let extension = self.spare_time.min(io.transfer_deadline().since(self.deadline));
             self.spare_time -= extension;
             self.deadline = self.deadline + extension;
             self.started_at = io.now;
@@ -716,7 +715,7 @@ impl Upload {
             _ if self.is_granted => (Request::PutGranted(Needs(upload)), self.bytes.clone()),
             _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
-        let timeout = io.brief_timeout();
+        let timeout = io.timeouts.transfer;
         let kind =
             if self.is_small { TransferKind::SmallUpload } else { TransferKind::LargeUpload };
         let sent = loads.add(io, node, self.bytes.len() as u64, kind);

@@ -104,7 +104,7 @@ impl Cluster {
     fn begin_acquisition(&mut self, ino: InodeId, is_directory: bool) {
         self.update_write_state(ino, |state| state.is_requested = true);
         if is_directory {
-            self.policy.directories.begin(self.io.now, ino, self.io.brief_timeout());
+            self.policy.directories.begin(self.io.now, ino, self.io.timeouts.background);
         }
     }
 

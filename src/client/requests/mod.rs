@@ -51,6 +51,7 @@ use crate::environment::SessionKind;
 use crate::ids::{CallId, RequestId, RevocationId};
 use crate::interface::Event;
 use crate::io::{Io, Phase, Timer, Waiter};
+use crate::timeouts::is_on_subtree;
 
 /// Maximum number of retries after a refusal that may be temporary.
 pub(crate) const RETRIES_MAX: u32 = 6;
@@ -275,8 +276,8 @@ impl Requests {
             RequestPurpose::OpenSession
             | RequestPurpose::RenewSession
             | RequestPurpose::Map
-            | RequestPurpose::Ignored => io.brief_timeout(),
-            _ => io.config.op_timeout,
+            | RequestPurpose::Ignored => io.timeouts.background,
+            _ => io.timeouts.call,
         };
         self.send_request_within(io, request, target, purpose, timeout);
     }
@@ -301,7 +302,7 @@ impl Requests {
         write_set: Option<WriteSet>,
         purpose: RequestPurpose,
     ) {
-        let timeout = io.config.timeout_of(&op);
+        let timeout = io.timeouts.for_op(&op);
         self.add(io, Body::Op(op), write_set, Target::Leader, purpose, timeout);
     }
 
@@ -638,9 +639,13 @@ impl Requests {
             // The cluster is still freeing space. It has cached the refusal under this request
             // number, so the retry needs a new one. Data writes are retried by their caller.
             Status::FreeingSpace if !writes_data => {
+                let until = match &pending.body {
+                    Body::Op(op) if is_on_subtree(op) => deadline,
+                    _ => io.space_deadline(deadline),
+                };
                 // Stop if another attempt might not finish before the deadline, so that the caller
                 // gets `NoSpace` instead of a timeout.
-                if io.now + io.config.timing.attempt >= io.space_deadline(deadline) {
+                if io.now + io.config.timing.attempt >= until {
                     return Ok(self.complete(io, id, Err(Status::NoSpace)));
                 }
                 if let Some(number) = pending.take_number() {

@@ -4,10 +4,11 @@
 use dfs_proto::wire::namespace::AllocateMode;
 
 use super::*;
+use crate::timeouts::Timeouts;
 
 /// Makes a call that must fail. Returns its error, and its duration rounded to seconds.
 fn failure(world: &mut World, op_timeout: u64, call: Call) -> (Status, u64) {
-    world.core.cluster.io.config.op_timeout = Duration::from_secs(op_timeout);
+    world.core.cluster.io.timeouts = Timeouts::of_library(Duration::from_secs(op_timeout));
     let began = world.now;
     let status = world.call(call).expect_err("the call must fail");
     (status, world.now.since(began).as_secs_f64().round() as u64)

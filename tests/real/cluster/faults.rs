@@ -160,7 +160,7 @@ fn p4_calls_complete_while_node_is_suspended() {
 fn p4_calls_fail_without_quorum() {
     require!(Fuse);
     let mut cluster = Cluster::start(3);
-    let mount = Mount::new(&cluster);
+    let mount = Mount::impatient(&cluster);
     fs::write(mount.path().join("file"), b"x").unwrap();
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();

@@ -722,7 +722,7 @@ fn quorum_loss_is_reported_and_recoverable() {
         files.iter().map(|(path, _)| cluster.holders(path).contains(&survivor)).collect();
     let address = cluster.nodes[0].address.clone();
     let old = cluster.nodes[0].cluster.clone();
-    let mount = Mount::new(&cluster);
+    let mount = Mount::impatient(&cluster);
     assert_eq!(std::fs::read(mount.path().join("small")).expect("read"), b"inline data");
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();

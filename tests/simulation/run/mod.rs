@@ -169,8 +169,12 @@ impl Run {
         }
         if !plan.faults.is_empty() && plan.seed % 8 >= 4 {
             world.use_short_times();
-            // Older releases lack this option.
-            world.revoke_after.take_if(|_| plan.older_nodes > 0);
+            if plan.older_nodes > 0 {
+                // Older releases lack this option, so a dead mount can block others for 90 s. Only
+                // a timeout below 10 s bounds that wait.
+                world.revoke_after = None;
+                world.op_timeout = Some(limits::OP_TIMEOUT - Duration::from_millis(1));
+            }
         }
         world.workers = plan.workers;
         world.drift_ppm = plan.drift_ppm;
@@ -689,11 +693,8 @@ impl Run {
     /// Phase 3: reads everything through a new client, which has cached nothing: no acknowledged
     /// change may be missing. Then deletes everything: no space may remain in use.
     fn audit(&mut self) {
-        // With older nodes, mounts always have the default `revoke_after`. After the upgrade, only
-        // a client with the default timeout waits that long for a dead one.
-        if self.plan.older_nodes > 0 {
-            self.world.op_timeout = None;
-        }
+        // Its calls must succeed, so it needs a timeout that outwaits a dead mount.
+        self.world.op_timeout = self.world.op_timeout.map(|it| it.max(limits::OP_TIMEOUT));
 
         let reader = self.start_client(self.plan.clients);
         let Some(mut workload) = self.workload.take() else { return };

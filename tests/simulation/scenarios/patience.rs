@@ -89,6 +89,14 @@ impl Scene {
         self.silent_since = self.run.world.now;
     }
 
+    /// Starts further clients, which are numbered from 3.
+    fn clients_with_timeouts<const N: usize>(&mut self, seconds: [u64; N]) -> [Pid; N] {
+        std::array::from_fn(|index| {
+            self.run.world.op_timeout = Some(Duration::from_secs(seconds[index]));
+            self.run.start_client(3 + index)
+        })
+    }
+
     fn pause_holder(&mut self) {
         self.buffer_changes();
         self.run.world.pause(self.holder);
@@ -324,29 +332,62 @@ fn only_a_call_that_would_fit_waits_for_a_silent_clients_space() {
     scene.assert_elapsed(AFTER_GRACE);
 }
 
+/// A client cannot tell killed nodes from a firewall that rejects its connections.
 #[test]
 fn calls_fail_quickly_once_the_cluster_is_gone() {
-    for have_nodes_exited in [false, true] {
+    for are_connections_refused in [false, true] {
         let mut scene = Scene::new(1);
         let Scene { holder, file, .. } = scene;
         scene.buffer_changes();
-        if have_nodes_exited {
+        if are_connections_refused {
             let nodes = Vec::from_iter(scene.run.world.nodes().map(|(pid, _)| pid));
             nodes.into_iter().for_each(|pid| scene.run.world.kill(pid, Death::Killed));
         } else {
             scene.cut_off(0, 150);
         }
 
-        let gone = if have_nodes_exited { 7..25 } else { 118..125 };
         for call in [Call::Flush, stat(ROOT), write(file, &Bytes::from("late"))] {
             scene.run.call(holder, call).unwrap_err();
-            scene.assert_elapsed(gone.clone());
+            scene.assert_elapsed(118..125);
         }
-        if !have_nodes_exited {
+        if !are_connections_refused {
             scene.run.run_for(35 * SECOND);
             scene.run.call_ok(holder, Call::Flush);
             scene.assert_nothing_lost();
         }
+    }
+}
+
+#[test]
+fn every_timeout_from_ten_seconds_outwaits_a_silent_client() {
+    for caches in [false, true] {
+        let mut scene = Scene::new(1);
+        scene.run.world.caches = caches;
+        let clients = scene.clients_with_timeouts([7, 10, 11, 30, 120, 600]);
+        scene.pause_holder();
+
+        let calls = clients.map(|client| scene.run.send(client, stat(scene.file)));
+
+        let succeeded = calls.map(|call| scene.run.wait(call).is_ok());
+        assert_eq!(succeeded, [false, true, true, true, true, true]);
+        scene.assert_elapsed(AFTER_GRACE);
+    }
+}
+
+#[test]
+fn longer_timeout_completes_what_a_shorter_one_does_in_an_outage() {
+    for (outage, call_at) in [(25, 6), (100, 60), (140, 100), (140, 135)] {
+        let mut scene = Scene::new(1);
+        scene.run.world.caches = true;
+        let clients = scene.clients_with_timeouts([10, 60, 119, 120, 121, 600]);
+        scene.run.run_for(2 * SECOND);
+        (0..clients.len()).for_each(|index| scene.cut_off(3 + index, outage));
+        scene.run.run_for(call_at * SECOND);
+
+        let calls = clients.map(|client| scene.run.send(client, stat(ROOT)));
+
+        let succeeded = calls.map(|call| scene.run.wait(call).is_ok());
+        assert!(succeeded.is_sorted() && succeeded[5], "{outage}, {call_at}: {succeeded:?}");
     }
 }
 

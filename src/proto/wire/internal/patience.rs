@@ -24,12 +24,6 @@ const _: () =
 /// for a silent client, and that the leader bounds this wait.
 pub const WAIT_NOTICE: u64 = u64::MAX;
 
-/// The timeout for a mount's waits that would gain nothing from outlasting an outage, such as those
-/// for space, for the kernel, or at startup. A timeout that the user has chosen applies to all.
-pub fn brief_timeout(op_timeout: Duration) -> Duration {
-    if op_timeout == MOUNT_OP_TIMEOUT { limits::OP_TIMEOUT } else { op_timeout }
-}
-
 /// A silent client that holds something for which others are waiting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AwaitedClient {
