@@ -200,6 +200,13 @@ impl Helper {
                 return mounts.map(Reply::AtRisk).map_err(|status| status.to_string());
             }
             Request::Shutdown => self.shut_down_cluster()?,
+            Request::ShutdownIfUsed => {
+                let report = self.connect()?.status().map_err(|error| error.to_string())?;
+                // One session has asked for the report.
+                if report.sessions > 1 {
+                    self.shut_down_cluster()?;
+                }
+            }
             Request::WriteBack => return self.write_back().map(Reply::WrittenBack),
         }
         Ok(Reply::Done)

@@ -80,6 +80,8 @@ pub enum Request {
     Audit,
     /// Have the cluster stop all nodes and mounts that it can reach.
     Shutdown,
+    /// Likewise, but only if it still has clients.
+    ShutdownIfUsed,
 }
 
 /// A message from the helper.

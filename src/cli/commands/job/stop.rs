@@ -55,6 +55,11 @@ pub fn stop(job: &Job, recorded: &[Host]) -> Result<Stopped, Failure> {
         let names = std::mem::take(&mut hosts.unreachable);
         warn(cleanup_hint(&names, &job.ssh.words, &job.directory));
     }
+
+    // A mount that the job has not started would take killed nodes for an outage, and wait.
+    if !has_unreachable && at_risk.is_ok() {
+        let _ = hosts.ask_cluster(&Request::ShutdownIfUsed);
+    }
     Ok(Stopped { verdict, cleanup: close(hosts, job), has_leftovers: has_unreachable })
 }
 

@@ -119,6 +119,20 @@ fn a_writer_that_only_ssh_cannot_reach_is_flushed_and_stopped() {
 }
 
 #[test]
+fn down_also_stops_a_mount_that_the_job_has_not_started() {
+    require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
+    let hosts = Hosts::start(1);
+    let exports = hosts.ok(0, &format!("{UP} a --no-mount"));
+    // A mount that uses the job's own secret file would count as one of its processes.
+    let mount = "cp $DFS_SECRET_FILE ~/key && mkdir ~/own && dfs-mount --secret-file ~/key ~/own";
+    hosts.ok(0, &format!("true; {exports}; {mount}"));
+
+    hosts.ok(0, "dfs down");
+
+    wait_until(TIMEOUT, "the mount exits", || !hosts.run(0, "pgrep ^dfs").status.success());
+}
+
+#[test]
 fn last_save_waits_for_a_silent_mount() {
     require!(Fuse, NetworkNamespaces, Fusermount, Ip, Procps, Sshd, UtilLinux);
     let mut job = Job::start(Ending::Run, "", "--save ~/saved");
