@@ -21,6 +21,7 @@ mod own_hosts;
 pub mod secret;
 pub mod text;
 pub mod timeout;
+mod unmounting;
 mod version;
 
 /// Shared between the dfs programs. Not offered to users: it may change in any release.
@@ -53,5 +54,6 @@ pub mod internal {
     };
     pub use crate::own_description::own_description;
     pub use crate::own_hosts::{own_hosts, own_machine};
+    pub use crate::unmounting::as_umount;
     pub use crate::version::{expose_version, set_commit, version_text};
 }

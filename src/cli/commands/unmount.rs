@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_runtime::internal::{resolve_parent, serves};
+use dfs_runtime::internal::{as_umount, resolve_parent, serves};
 use dfs_runtime::mountinfo::{self, MountEntry};
 use dfs_runtime::timeout::Timeout;
 use nix::errno::Errno;
@@ -36,6 +36,11 @@ struct Server {
 /// Unmounts `directory` and waits for its server process to exit. Gives up after `timeout` without
 /// progress.
 pub fn run(directory: &Path, timeout: Duration) -> Result<(), Failure> {
+    as_umount(|| flush_and_unmount(directory, timeout))
+        .map_err(|error| Failure::local("cannot start a thread", &error))?
+}
+
+fn flush_and_unmount(directory: &Path, timeout: Duration) -> Result<(), Failure> {
     let display_path = directory.display();
     let mounted = find(directory)?;
     let servers = servers(&mounted);

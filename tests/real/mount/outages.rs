@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use dfs_test_support::{
-    Cluster, Mount, program, require, send_signal, two_mounts, wait_child, wait_until,
+    Cluster, Mount, TempDir, program, require, send_signal, two_mounts, wait_child, wait_until,
 };
 
 /// Far below the time for which a mount waits.
@@ -61,6 +61,42 @@ fn programs_outlast_an_outage_unless_they_are_killed() {
     assert!(wait_child(&mut job, TIMEOUT, "the job").success());
     assert_eq!(cluster.dfs(&["cat", "/log"]).text(), "kept\n");
     wait_until(TIMEOUT, "the log reports its end", || mount.log_text().contains("responds again"));
+}
+
+#[test]
+fn no_way_of_unmounting_waits_out_an_outage() {
+    require!(Fuse, UtilLinux);
+    let (cluster, bound) = (Cluster::start(1), TempDir::new());
+    let ways = [
+        "! df $M; umount -i $M",
+        "! sh examples/deploy/package/umount.fuse.dfs-mount $M",
+        "! $DFS umount $M",
+        "mount --bind $M $BOUND; trap 'umount -il $BOUND' EXIT; ! $DFS umount $M",
+        "kill $PID",
+    ];
+    let options = ["--nodes", &cluster.addresses(), "-o", "op_timeout=10m"];
+    let mut mounts = ways.map(|_| Mount::with(&options));
+    // The first write reserves space, so that the mount can buffer the second.
+    let setup = "exec 3>$$; echo stored >&3; sync $$";
+    let mut writers = mounts.each_ref().map(|mount| prepare(mount, setup, "echo lost >&3"));
+
+    cluster.nodes[0].pause();
+    for writer in &mut writers {
+        proceed(writer);
+        assert!(wait_child(writer, TIMEOUT, "a buffered write").success());
+    }
+    let shells = Vec::from_iter(ways.iter().zip(&mounts).map(|(way, mount)| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", way]).current_dir(env!("CARGO_MANIFEST_DIR"));
+        shell.env("M", mount.path()).env("PID", mount.pid().to_string());
+        shell.env("DFS", program("dfs")).env("BOUND", bound.path()).spawn().unwrap()
+    }));
+
+    for ((way, mut shell), mount) in ways.iter().zip(shells).zip(&mut mounts) {
+        assert!(wait_child(&mut shell, TIMEOUT, way).success(), "{way}");
+        mount.wait(TIMEOUT);
+        assert!(!mount.is_mounted(), "{way}");
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
+use dfs_runtime::internal::as_umount;
 use dfs_runtime::mountinfo::{self, MountEntry};
 use dfs_runtime::options::error_text;
 use rustix::fs::{self, AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
@@ -64,11 +65,16 @@ impl Bind {
     }
 }
 
-/// Waits until the mount's buffered writes are replicated.
-///
+/// Waits until the mount's buffered writes are replicated, but does not wait out an outage.
+pub fn flush(mount: &Path) -> Result<(), Status> {
+    as_umount(|| sync_root(mount)).map_err(|error| {
+        Status::internal(format!("cannot start a thread: {}", error_text(&error)))
+    })?
+}
+
 /// An fsync of any directory flushes the whole mount. On a volume, it would also consume the report
 /// of lost writes that the volume's other pods are owed. The root has a report of its own.
-pub fn flush(mount: &Path) -> Result<(), Status> {
+fn sync_root(mount: &Path) -> Result<(), Status> {
     let (root, _) = open_root(mount, OFlags::RDONLY)?;
     fs::fsync(root).map_err(|errno| {
         Status::unavailable(format!("{}: fsync: {}", mount.display(), error_text(&errno.into())))

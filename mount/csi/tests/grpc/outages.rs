@@ -2,9 +2,13 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::thread;
+use std::time::Duration;
 
 use dfs_csi::messages::*;
-use dfs_test_support::{Cluster, Options, TempDir, names, random_bytes, require, wait_until};
+use dfs_test_support::{
+    Cluster, Options, TempDir, names, random_bytes, require, run_with_timeout, wait_until,
+};
 use rustix::mount::mount_bind;
 use tonic::Code;
 
@@ -12,6 +16,9 @@ use crate::controller::connect;
 use crate::driver::{Driver, PATIENCE, concurrently};
 use crate::machine::{Machine, deploy, errno, mounts_on, run_in_pod};
 use crate::requests::*;
+
+/// Far below the timeouts of the driver and the mount.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[test]
 fn absent_mount_never_yields_a_host_directory() {
@@ -97,11 +104,18 @@ fn stat_in_an_outage_lets_the_kubelet_unmount() {
     let machine = Machine::new(&cluster);
     let target = machine.publish("a");
     cluster.nodes[0].pause();
-    let mut error = None;
-    wait_until(PATIENCE, "the cached attributes expire", || {
-        error = errno(fs::metadata(&target));
-        error.is_some()
-    });
+
+    let stat_until_it_fails = move || {
+        let mut error = None;
+        wait_until(PATIENCE, "the cached attributes expire", || {
+            error = errno(fs::metadata(&target));
+            error.is_some()
+        });
+        error
+    };
+    // The mount recognizes the kubelet by its name.
+    let kubelet = thread::Builder::new().name("kubelet".into()).spawn(stat_until_it_fails).unwrap();
+    let (error, _) = run_with_timeout(UNMOUNT_TIMEOUT, "stat", || kubelet.join().unwrap());
     assert_eq!(error, Some(libc::EIO));
 }
 
@@ -115,7 +129,9 @@ fn pod_can_be_deleted_in_an_outage_and_keeps_its_writes() {
     fs::write(target.join("file"), "data").unwrap();
 
     cluster.nodes[0].pause();
+    let began = dfs_runtime::clock::now();
     machine.driver.retry(&unpublish("a", &target)).unwrap();
+    assert!(dfs_runtime::clock::now().since(began) < UNMOUNT_TIMEOUT);
     assert!(mounts_on(&target).is_empty());
 
     cluster.nodes[0].resume();
