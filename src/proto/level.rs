@@ -125,7 +125,7 @@ impl Level {
     ///   until it is compacted, and `fallocate` may stop within a slot. Cached totals include a
     ///   summary of what the modes allow their owners. Mounts claim the mapped stores that they
     ///   hold, and other sessions wait for them.
-    /// - 30: the log records each mount's host, and which mounts may have lost changes.
+    /// - 30: the log records each mount's host and address, and which mounts may have lost changes.
     ///   The leader tells a save which directories are forks.
     pub const OWN: Level = Level(30);
 

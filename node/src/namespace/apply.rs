@@ -60,8 +60,8 @@ impl Namespace {
             }
             Command::EndSession { session } => self.end_session(*session, Ending::ByClient),
             Command::AbortSession(Needs(session)) => self.end_session(*session, Ending::ByLeader),
-            Command::DescribeMount(Needs((session, process, report))) => {
-                self.describe_mount(*session, process, *report)
+            Command::DescribeMount(Needs((session, origin, report))) => {
+                self.describe_mount(*session, origin, *report)
             }
             Command::ExpireSession { session } => self.expire_session(*session),
             Command::EvictSession { session } => self.evict_session(*session),

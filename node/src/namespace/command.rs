@@ -10,7 +10,7 @@ use dfs_proto::types::{
     UploadId,
 };
 use dfs_proto::wire::codec;
-use dfs_proto::wire::internal::mount_risks::{MountProcess, RiskReport};
+use dfs_proto::wire::internal::mount_risks::{MountOrigin, RiskReport};
 use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
 use dfs_proto::wire::message::HeldReplica;
@@ -190,7 +190,7 @@ pub enum Command {
     SetReconnecting(Needs<27, SessionId>),
     /// Records what a mount has said about itself.
     #[doc(hidden)]
-    DescribeMount(Needs<30, (SessionId, MountProcess, RiskReport)>),
+    DescribeMount(Needs<30, (SessionId, MountOrigin, RiskReport)>),
     /// Like `EndSession`, but its client has not asked for it, and may not have flushed.
     #[doc(hidden)]
     AbortSession(Needs<30, SessionId>),

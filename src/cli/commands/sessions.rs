@@ -45,13 +45,20 @@ fn description(session: &SessionReport) -> Option<&ClientDescription> {
 }
 
 pub(super) fn address(session: &SessionReport) -> Option<&str> {
-    Some(&session.origin.as_ref()?.address)
+    let logged = || Some(session.logged_origin.0.as_ref()?.address.as_str());
+    session.origin.as_ref().map(|origin| origin.address.as_str()).or_else(logged)
+}
+
+fn pid(session: &SessionReport) -> Option<u32> {
+    let logged = || Some(session.logged_origin.0.as_ref()?.process.pid);
+    description(session).map(|description| description.pid).or_else(logged)
 }
 
 /// The client's host name, or else its address.
 pub(super) fn host(session: &SessionReport) -> Option<&str> {
+    let logged = || Some(session.logged_origin.0.as_ref()?.process.host_name.as_str());
     let name = description(session).map(|description| description.host_name.as_str());
-    name.filter(|name| !name.is_empty()).or_else(|| address(session))
+    name.or_else(logged).filter(|name| !name.is_empty()).or_else(|| address(session))
 }
 
 fn mount_point(session: &SessionReport) -> Option<&str> {
@@ -201,7 +208,7 @@ pub fn session_json(session: &SessionReport) -> Value {
         "host": host(session),
         "address": address(session),
         "program": description(session).map(|description| &description.program),
-        "pid": description(session).map(|description| description.pid),
+        "pid": pid(session),
         "mount_point": mount_point(session),
         "release": origin.and_then(release),
         "level": origin.map(|origin| origin.level.number()),
@@ -249,6 +256,7 @@ mod tests {
             origin: Some(origin),
             lock_count: 3,
             removed: Default::default(),
+            logged_origin: Default::default(),
             locks: vec![lock],
         };
         let shown = text(&[session]).split_whitespace().collect::<Vec<_>>().join(" ");

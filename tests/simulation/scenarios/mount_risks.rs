@@ -204,3 +204,23 @@ fn worker_that_returns_is_named_exactly_if_it_has_lost_changes() {
         }
     });
 }
+
+#[test]
+fn next_leader_knows_the_host_of_a_vanished_worker() {
+    with_seeds(4, |seed| {
+        let mut scene = Scene::new(seed);
+        scene.write_new_file();
+        let client = scene.worker_id();
+
+        let death = Death::PowerLoss;
+        scene.run.world.kill(scene.worker, death);
+        scene.run.begin(Fault::Crash { host: LEADER, death, restart_after: 60 * SECOND });
+
+        let reply = scene.run.call_ok(scene.command, Call::Sessions(None));
+        let Reply::Sessions(sessions) = reply else { panic!("{reply:?}") };
+        let worker = sessions.into_iter().find(|it| it.client == client).unwrap();
+        assert_eq!(worker.origin, None);
+        assert_eq!(worker.logged_origin.0.unwrap().process.host_name, "w");
+        scene.evict_worker(client);
+    });
+}

@@ -4,7 +4,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountProcess, Risk, RiskReport};
+use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountOrigin, Risk, RiskReport};
 use dfs_proto::wire::namespace::OpReply;
 
 use super::session::Ending;
@@ -35,15 +35,16 @@ impl Namespace {
     pub(in crate::namespace) fn describe_mount(
         &mut self,
         session: SessionId,
-        process: &MountProcess,
+        origin: &MountOrigin,
         report: RiskReport,
     ) -> Result<OpReply, Status> {
         self.store.session(session).ok_or(Status::SessionGone)?;
-        if process.host_name.len() > limits::ACTIVITY_HOST_BYTES_MAX {
+        let longest = origin.process.host_name.len().max(origin.address.len());
+        if longest > limits::ACTIVITY_HOST_BYTES_MAX {
             return Err(Status::InvalidArgument);
         }
 
-        self.change_mount_risks(|risks| risks.describe(session, process, report));
+        self.change_mount_risks(|risks| risks.describe(session, origin, report));
         Ok(OpReply::Done)
     }
 

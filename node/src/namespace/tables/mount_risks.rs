@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MountProcess, Risk, RiskReport};
+use dfs_proto::wire::internal::mount_risks::{MountOrigin, MountProcess, Risk, RiskReport};
 use serde::{Deserialize, Serialize};
 
 /// The number of ended sessions that are remembered for their losses.
@@ -13,7 +13,7 @@ const LOST_MOUNTS_MAX: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MountRisks {
     /// What the mounts of existing sessions have said about themselves.
-    described: BTreeMap<SessionId, (MountProcess, RiskReport)>,
+    described: BTreeMap<SessionId, (MountOrigin, RiskReport)>,
     /// The suspended sessions that have lost a write delegation or a store claim.
     revoked: BTreeSet<SessionId>,
     /// The ended sessions that may have lost changes, oldest first.
@@ -22,7 +22,11 @@ pub(crate) struct MountRisks {
 
 impl MountRisks {
     pub fn process(&self, session: SessionId) -> Option<&MountProcess> {
-        self.described.get(&session).map(|(process, _)| process)
+        self.origin(session).map(|origin| &origin.process)
+    }
+
+    pub fn origin(&self, session: SessionId) -> Option<&MountOrigin> {
+        self.described.get(&session).map(|(origin, _)| origin)
     }
 
     /// The mount's last report, together with what the cluster has taken from it since.
@@ -33,8 +37,11 @@ impl MountRisks {
         self.described.get(&session).map_or(Risk::None, |(_, report)| report.risk)
     }
 
-    pub fn is_new(&self, session: SessionId, report: RiskReport) -> bool {
-        self.described.get(&session).is_none_or(|(_, known)| known.revision < report.revision)
+    pub fn is_new(&self, session: SessionId, address: &str, report: RiskReport) -> bool {
+        self.described.get(&session).is_none_or(|(origin, known)| {
+            let has_moved = known.revision == report.revision && origin.address != address;
+            known.revision < report.revision || has_moved
+        })
     }
 
     pub fn lost(&self) -> impl Iterator<Item = &(SessionId, Option<MountProcess>)> {
@@ -46,9 +53,9 @@ impl MountRisks {
         self.described.keys().chain(&self.revoked).copied()
     }
 
-    pub fn describe(&mut self, session: SessionId, process: &MountProcess, report: RiskReport) {
-        if self.is_new(session, report) {
-            self.described.insert(session, (process.clone(), report));
+    pub fn describe(&mut self, session: SessionId, origin: &MountOrigin, report: RiskReport) {
+        if self.is_new(session, &origin.address, report) {
+            self.described.insert(session, (origin.clone(), report));
         }
     }
 
@@ -63,7 +70,7 @@ impl MountRisks {
 
     pub fn on_ended(&mut self, session: SessionId, may_have_lost: bool) {
         self.revoked.remove(&session);
-        let process = self.described.remove(&session).map(|(process, _)| process);
+        let process = self.described.remove(&session).map(|(origin, _)| origin.process);
         if may_have_lost {
             self.remember_loss(session, process);
         }

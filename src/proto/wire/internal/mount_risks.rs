@@ -37,6 +37,14 @@ pub struct MountProcess {
     pub pid: u32,
 }
 
+/// Where a mount runs. The log has this, so that a later leader can name a mount that has vanished.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountOrigin {
+    pub process: MountProcess,
+    /// The address of its machine.
+    pub address: String,
+}
+
 /// An item of the reply to `Query::MountsAtRisk`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountAtRisk {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::mount_risks::RiskReport;
+use super::mount_risks::{MountOrigin, RiskReport};
 use crate::level::{Level, Since};
 use crate::limits::{ACTIVITY_HOST_BYTES_MAX, BUSY_PATH_BYTES_MAX};
 use crate::posix::locks::{LockKind, LockMode, LockRange};
@@ -65,6 +65,8 @@ pub struct SessionReport {
     pub locks: Vec<HeldLock>,
     /// `None` if the list is for one inode.
     pub removed: Since<27, Option<RemovedFiles>>,
+    /// What an earlier leader has logged, if the client has not described itself to this one.
+    pub logged_origin: Since<30, Option<MountOrigin>>,
 }
 
 /// The removed files that a session has open.
@@ -137,6 +139,7 @@ mod tests {
             origin: Some(origin),
             lock_count: 1,
             removed: Since(Some(RemovedFiles::default())),
+            logged_origin: Since(None),
             locks: vec![lock; LOCKS_PER_INODE_MAX.div_ceil(SESSIONS_MAX)],
         };
         let list = vec![session; SESSIONS_MAX];

@@ -1,17 +1,18 @@
 //! Records who is behind each session, and lists sessions with their locks for operators.
 //!
-//! The log has only a mount's host, process and risk report. A new leader learns the rest again
-//! from each client's first renewal, so it knows little about a client that has been unreachable
-//! since before the election.
+//! The log has only a mount's host, address, process and risk report. A new leader learns the rest
+//! again from each client's first renewal, so it knows little about a client that has been
+//! unreachable since before the election.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
-use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountProcess};
+use dfs_proto::types::{Address, InodeId, SessionId};
+use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountOrigin, MountProcess};
 use dfs_proto::wire::internal::patience::AwaitedClient;
 use dfs_proto::wire::internal::sessions::{
     ClientDescription, ClientOrigin, HeldLock, RemovedFiles, SessionReport,
@@ -66,19 +67,24 @@ impl Roster {
         Ok(())
     }
 
-    /// Brings the log's record of a mount up to date with its description.
+    /// Brings the log's record of a mount up to date with its description. Any other client gets a
+    /// record once it holds a lock, because others may then have to wait for it.
     pub fn log_description(&self, io: &Io, metadata: &mut MetadataStore, session: SessionId) {
-        let origin = self.origins.get(&session);
-        let Some(description) = origin.and_then(|it| it.description.as_ref()) else { return };
+        let Some(origin) = self.origins.get(&session) else { return };
+        let Some(description) = &origin.description else { return };
         let (namespace, report) = (&metadata.namespace, description.risk_report.0);
+        let address = machine_address(&origin.address, io.map.member(io.id).map(|it| &it.address));
+        let may_block_others = namespace.session(session).is_some_and(|record| record.is_caching)
+            || namespace.lock_count(session) > 0;
 
         if namespace.level() >= MOUNT_RISKS_SINCE
-            && namespace.session(session).is_some_and(|record| record.is_caching)
-            && namespace.mount_risks().is_new(session, report)
+            && may_block_others
+            && namespace.mount_risks().is_new(session, address, report)
         {
             let host_name = description.host_name.clone();
             let process = MountProcess { host_name, pid: description.pid };
-            let command = Command::DescribeMount(Needs((session, process, report)));
+            let origin = MountOrigin { process, address: address.into() };
+            let command = Command::DescribeMount(Needs((session, origin, report)));
             metadata.propose_task(io, LeaderTask::DescribeMount(session), command);
         }
     }
@@ -141,20 +147,38 @@ impl Roster {
         session: SessionId,
     ) -> Option<SessionReport> {
         let record = namespace.session(session)?;
+        let origin = self.origins.get(&session);
+        let is_described = origin.is_some_and(|it| it.description.is_some());
+        let logged_origin = namespace.mount_risks().origin(session).filter(|_| !is_described);
+
         Some(SessionReport {
             client: (session.0 >> 32) as u32,
             is_mount: record.is_caching,
             // A new leader grants every session a lease, before it has heard from any.
             is_reachable: record.state == SessionState::Open
-                && self.origins.contains_key(&session)
+                && origin.is_some()
                 && !leases.is_expired(io.now, session),
             silent_ms: leases.total_silence(io, session).as_millis() as u64,
-            origin: self.origins.get(&session).cloned(),
+            origin: origin.cloned(),
             lock_count: namespace.lock_count(session),
             locks: Vec::new(),
             removed: Since(None),
+            logged_origin: Since(logged_origin.cloned()),
         })
     }
+}
+
+/// Replaces an address that means "this machine", which it would not mean to the next leader.
+fn machine_address<'a>(peer: &'a str, own: Option<&'a Address>) -> &'a str {
+    let is_local =
+        peer == "local" || peer.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback());
+    if is_local
+        && let Some(Address::Tcp { host, .. }) = own
+        && host.len() <= limits::ACTIVITY_HOST_BYTES_MAX
+    {
+        return host;
+    }
+    peer
 }
 
 /// Some locks of each session. In total, there are no more than one inode can have.
@@ -195,4 +219,18 @@ fn locks_on(
         }
     }
     listed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_clients_are_logged_with_the_address_of_the_node() {
+        let own = "192.0.2.1:7400".parse().unwrap();
+        for peer in ["local", "127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+            assert_eq!(machine_address(peer, Some(&own)), "192.0.2.1");
+        }
+        assert_eq!(machine_address("192.0.2.2", Some(&own)), "192.0.2.2");
+    }
 }
