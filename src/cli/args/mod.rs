@@ -78,7 +78,8 @@ client has not reached the current leader.";
 const EVICT_HELP: &str = "\
 Use this when a machine is gone for good, for example in a preemption hook. It needs an admin key. \
 A client that has just been heard from is evicted when its lease ends, within five seconds. A \
-mount that is still running then starts a new session, and reports its losses to its programs.";
+mount that is still running then starts a new session, and reports its losses to its programs. \
+If a host has a silent mount, as after a reboot, its clients that respond are kept.";
 
 const UP_HELP: &str = "\
 Root is not required if users can mount FUSE file systems (package fuse3). The dfs binaries are \
@@ -363,7 +364,7 @@ pub enum ClusterCommand {
     /// Stop waiting for a client: release its locks and discard its buffered changes
     #[command(after_help = EVICT_HELP)]
     Evict {
-        /// A client ID, or a host name or address for all its clients, as shown by `dfs sessions`
+        /// A client ID, or a host name or address for its clients, as shown by `dfs sessions`
         #[arg(value_hint = ValueHint::Hostname)]
         client: String,
     },

@@ -99,6 +99,36 @@ fn no_way_of_unmounting_waits_out_an_outage() {
     }
 }
 
+/// Both mounts run on this host. The stopped one stands for the session from before a reboot.
+#[test]
+fn evicting_a_host_during_an_election_keeps_its_responding_mount() {
+    require!(Fuse);
+    let (mut cluster, old, new) = two_mounts();
+    let session_of = |cluster: &Cluster, mount: &Mount| {
+        let sessions = cluster.dfs_json(&["sessions"]);
+        sessions.as_array().unwrap().iter().find(|it| it["pid"] == mount.pid()).cloned()
+    };
+    wait_until(TIMEOUT, "the leader knows both mounts, and may fail", || {
+        let are_known = [&old, &new].iter().all(|mount| session_of(&cluster, mount).is_some());
+        are_known && cluster.dfs(&["status"]).code() == 0
+    });
+    let [old_session, new_session] = [&old, &new].map(|it| session_of(&cluster, it).unwrap());
+    let [host, address] = ["host", "address"].map(|key| old_session[key].as_str().unwrap());
+
+    let leader = cluster.leader();
+    old.signal(libc::SIGSTOP);
+    cluster.node(&leader).pause();
+    let evicted = cluster.dfs(&["evict", address]).text();
+
+    let [old_id, new_id] = [&old_session, &new_session].map(|it| it["client"].as_str().unwrap());
+    assert!(evicted.contains(&format!("evicted {host} (client {old_id}")), "{evicted}");
+    assert_eq!(session_of(&cluster, &old), None);
+    assert_eq!(session_of(&cluster, &new).unwrap()["client"], new_id);
+
+    assert!(cluster.dfs(&["evict", host]).text().contains(new_id), "a live host can be evicted");
+    old.signal(libc::SIGCONT);
+}
+
 #[test]
 fn eviction_ends_the_wait_for_a_silent_mount() {
     require!(Fuse);
