@@ -120,15 +120,7 @@ impl Config {
     /// mounts must first flush their dirty data in the subtree. An `op_timeout` below 10 s applies
     /// to every operation.
     pub fn timeout_of(&self, op: &Op) -> Duration {
-        self.timeouts().for_op(op)
-    }
-
-    pub(crate) fn timeouts(&self) -> Timeouts {
-        if self.caches {
-            Timeouts::of_mount(Some(self.op_timeout))
-        } else {
-            Timeouts::of_library(self.op_timeout)
-        }
+        Timeouts::new(self.op_timeout).for_op(op)
     }
 
     /// Settings with the default limits.

@@ -10,6 +10,8 @@ use dfs_proto::types::NodeId;
 use dfs_proto::wire::internal::mount_risks::RiskReport;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
+use crate::timeouts::Timeouts;
+
 /// Settings that are not part of the public `Config`. The default is right for any client.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
@@ -42,6 +44,8 @@ pub struct Environment {
     pub counts_reads: bool,
     /// For how long this client may be silent before it loses locks and buffered writes to others.
     pub revoke_after: Option<Duration>,
+    /// Replaces those that follow from `Config::op_timeout`.
+    pub timeouts: Option<Timeouts>,
     pub kind: SessionKind,
 }
 

@@ -127,7 +127,7 @@ impl Io {
         links.set_token(config.token);
         Io {
             now,
-            timeouts: config.timeouts(),
+            timeouts: Timeouts::new(config.op_timeout),
             config,
             environment: Environment::default(),
             phase: Phase::Discovering,

@@ -151,6 +151,11 @@ pub mod internal {
         if core.cluster.io.environment.description != environment.description {
             core.cluster.requests.describe_again();
         }
+        // Later calls must not undo `begin_exit`.
+        if let (None, Some(timeouts)) = (core.cluster.io.environment.timeouts, environment.timeouts)
+        {
+            core.cluster.io.timeouts = timeouts;
+        }
         core.cluster.io.environment = environment;
     }
 }

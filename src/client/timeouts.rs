@@ -9,9 +9,6 @@ use dfs_proto::limits;
 use dfs_proto::wire::internal::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::namespace::Op;
 
-/// The part of a mount's timeout that is kept for repeating a transfer that an outage has broken.
-const OUTAGE_RESERVE: Duration = MOUNT_OP_TIMEOUT.saturating_sub(limits::OP_TIMEOUT);
-
 /// How long a client waits without progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
@@ -36,8 +33,7 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// For a command or a library.
-    pub(crate) fn of_library(op_timeout: Duration) -> Self {
+    pub(crate) fn new(op_timeout: Duration) -> Self {
         let brief = op_timeout.min(limits::OP_TIMEOUT);
         // A timeout that does not even outlast a failover bounds every wait.
         let is_patient = op_timeout >= limits::OP_TIMEOUT;
@@ -55,14 +51,11 @@ impl Timeouts {
         }
     }
 
-    /// For a mount, with the `op_timeout` that was given, if any.
+    /// For a mount, with the `op_timeout` that was given, if any. The default is long only to
+    /// outlast outages, which neither a transfer nor the start has to.
     pub fn of_mount(op_timeout: Option<Duration>) -> Self {
-        let base = Self::of_library(op_timeout.unwrap_or(MOUNT_OP_TIMEOUT));
-        Timeouts {
-            transfer: base.call.saturating_sub(OUTAGE_RESERVE).max(base.background),
-            startup: op_timeout.unwrap_or(limits::OP_TIMEOUT),
-            ..base
-        }
+        let (transfer, startup) = (limits::OP_TIMEOUT, limits::OP_TIMEOUT);
+        op_timeout.map_or(Timeouts { transfer, startup, ..Self::new(MOUNT_OP_TIMEOUT) }, Self::new)
     }
 
     /// For a mount's last flush, which waits out neither an outage nor a silent client. While the
@@ -86,7 +79,7 @@ mod tests {
     use super::*;
 
     fn library(seconds: u64) -> Timeouts {
-        Timeouts::of_library(Duration::from_secs(seconds))
+        Timeouts::new(Duration::from_secs(seconds))
     }
 
     fn mount(seconds: u64) -> Timeouts {
@@ -106,9 +99,9 @@ mod tests {
             (library(10), [10, 120, 10, 10, 10, 10, 10, 120]),
             (library(30), [30, 120, 30, 10, 10, 30, 10, 120]),
             (Timeouts::of_mount(None), [120, 120, 10, 10, 10, 10, 10, 120]),
-            (mount(120), [120, 120, 10, 10, 10, 120, 10, 120]),
-            (mount(300), [300, 300, 190, 10, 10, 300, 10, 300]),
-            (mount(300).at_exit(), [190, 300, 190, 10, 10, 300, 10, 10]),
+            (mount(120), [120, 120, 120, 10, 10, 120, 10, 120]),
+            (mount(300), [300, 300, 300, 10, 10, 300, 10, 300]),
+            (mount(300).at_exit(), [300, 300, 300, 10, 10, 300, 10, 10]),
         ];
         for (timeouts, expected) in table {
             assert_eq!(seconds(timeouts), expected);

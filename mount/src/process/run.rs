@@ -406,6 +406,7 @@ fn new_fs(
         kind: dfs_client::internal::SessionKind::System,
         counts_reads: false,
         revoke_after: extra.revoke_after,
+        timeouts: Some(extra.timeouts),
         placement: extra.placement,
         description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
         risk_report: Default::default(),

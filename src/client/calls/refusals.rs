@@ -193,7 +193,7 @@ mod tests {
     ) -> Option<(Option<Decision>, u32, Status)> {
         let mut stall = Stall::default();
         let mut last = None;
-        let timeouts = Timeouts::of_library(op_timeout);
+        let timeouts = Timeouts::new(op_timeout);
         for seconds in 0..1000 {
             stall.count(Time(0) + seconds * SECOND, refusal, &timeouts);
             match decide(purpose, refusal, stall, &timeouts) {
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn outage_does_not_use_up_the_wait_for_space() {
-        let timeouts = Timeouts::of_library(OP_TIMEOUT);
+        let timeouts = Timeouts::new(OP_TIMEOUT);
         let mut stall = Stall::default();
         for seconds in [0, 60, 61] {
             stall.count(Time(0) + seconds * SECOND, Refusal::FreeingSpace, &timeouts);

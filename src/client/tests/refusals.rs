@@ -8,7 +8,7 @@ use crate::timeouts::Timeouts;
 
 /// Makes a call that must fail. Returns its error, and its duration rounded to seconds.
 fn failure(world: &mut World, op_timeout: u64, call: Call) -> (Status, u64) {
-    world.core.cluster.io.timeouts = Timeouts::of_library(Duration::from_secs(op_timeout));
+    world.core.cluster.io.timeouts = Timeouts::new(Duration::from_secs(op_timeout));
     let began = world.now;
     let status = world.call(call).expect_err("the call must fail");
     (status, world.now.since(began).as_secs_f64().round() as u64)

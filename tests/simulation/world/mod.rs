@@ -356,6 +356,7 @@ impl World {
             hosts,
             placement,
             compresses,
+            timeouts: caches.then(|| dfs_client::internal::Timeouts::of_mount(self.op_timeout)),
             is_durable: self.durable_clients.contains(&host),
             revoke_after,
             ..Environment::default()
