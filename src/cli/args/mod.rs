@@ -76,7 +76,7 @@ locks on that mount, even none. `?` means that the client's release is too old t
 client has not reached the current leader.";
 
 const EVICT_HELP: &str = "\
-Use this when a machine is gone for good, for example in a preemption hook. It needs an admin key. \
+Use this when a machine is gone for good, for example after its preemption. It needs an admin key. \
 A client that has just been heard from is evicted when its lease ends, within five seconds. A \
 mount that is still running then starts a new session, and reports its losses to its programs. \
 If a host has a silent mount, as after a reboot, its clients that respond are kept.";
