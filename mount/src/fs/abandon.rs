@@ -6,10 +6,10 @@ use dfs_client::internal::{begin_exit, time_out};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 
-use super::Fs;
 use super::call_owner::CallOwner;
-use super::mmap::barriers::Blocked;
-use super::requests::Reply;
+use super::mmap::barriers::{Blocked, Pending};
+use super::requests::{CachePolicy, Reply, Request};
+use super::{Fs, FsOutput};
 
 impl Fs {
     /// See [`begin_exit`].
@@ -39,8 +39,22 @@ impl Fs {
         match self.barriers.take_abandoned(request) {
             Some(Blocked::Grant { .. }) => self.end_grant(now, request, Some(Status::TimedOut)),
             Some(_) => self.send_reply(now, request, Reply::Error(Status::TimedOut)),
-            None => {}
+            None => self.abandon_close(request),
         }
         self.on_deadline(now);
+    }
+
+    /// Answers a close that waits for stores. It still releases its locks after them.
+    fn abandon_close(&mut self, token: u64) {
+        let is_close =
+            |it: &Pending| it.token == token && matches!(it.request, Request::Flush { .. });
+        if !self.barriers.requests().any(is_close) {
+            return;
+        }
+
+        if self.abandoned_closes.insert(token) {
+            let (reply, policy) = (Reply::Error(Status::TimedOut), CachePolicy::default());
+            self.outputs.push_back(FsOutput::Reply { token, reply, policy });
+        }
     }
 }

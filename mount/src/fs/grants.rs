@@ -14,10 +14,11 @@
 //! 2. Fetch the attributes, which shows whether the file has changed.
 //! 3. Refresh the files that have.
 //!
-//! Step 2 recalls the delegation of the file's writer. For a file without pages, it only serves to
-//! update the size, and never costs a paused writer its data. Such a file is *idle* if nobody has
-//! used it since the last time. It is then recalled only if its writer may have released the lock,
-//! and a lock that cannot have come from another mount skips it.
+//! Step 2 recalls the delegation of the file's writer, but waits for a silent one only in the
+//! locked file. Any other loses its pages instead, so that only its own users wait; see also
+//! `kernel_cache/detours.rs`. A file without pages is *idle* if nobody has used it since the last
+//! time. It is then recalled only if its writer may have released the lock, and a lock that cannot
+//! have come from another mount skips it.
 //!
 //! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
 //! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
@@ -125,12 +126,13 @@ impl Fs {
             if self.kernel_cache.is_version_known(now, ino) {
                 continue;
             }
+            let has_pages = self.kernel_cache.has_pages(ino);
             let mut freshness = Freshness::Current;
             if data_lifetime(&self.core, ino).is_none()
                 && let Some(page_use) = self.kernel_cache.page_use(ino)
             {
                 tracing::debug!(token, %ino, "a grant queries a file that has no delegation");
-                if page_use.is_idle {
+                if page_use.is_idle && !has_pages {
                     freshness = Freshness::Released;
                 }
                 page_use.is_idle = true;
@@ -138,7 +140,7 @@ impl Fs {
             grant.unknown.insert(ino);
             grant.queries += 1;
             let owner = CallOwner::Grant { request: token }.token();
-            match ino == grant.locked || self.kernel_cache.has_pages(ino) {
+            match ino == grant.locked {
                 true => self.core.submit(now, owner, Call::Query(Query::Attributes { ino })),
                 false => inspect_attributes(&mut self.core, now, owner, ino, freshness),
             }
@@ -157,10 +159,12 @@ impl Fs {
         {
             if let QueryReply::Incomplete(_) = reply {
                 self.grants.late_sizes.add(found.ino);
+                self.kernel_cache.mark_stale(now, found.ino, 0..u64::MAX);
             }
             with_leases(&self.core, now, |leases| {
                 self.kernel_cache.observe(now, token, found, leases)
             });
+            self.kernel_cache.on_inspected(now, found.ino);
             self.pending_grant(token).unknown.remove(&found.ino);
         }
         let grant = self.pending_grant(token);

@@ -116,8 +116,10 @@ pub struct Fs {
     restores: BTreeMap<u64, ShadowRestore>,
     /// The client's last known [`progress_count`](dfs_client::internal::progress_count).
     progress_seen: u64,
-    /// The large direct reads in flight.
-    direct_reads: BTreeSet<u64>,
+    /// The large direct reads in flight, by file.
+    direct_reads: BTreeMap<InodeId, BTreeSet<u64>>,
+    /// The closes that continue after their killed program has got its reply.
+    abandoned_closes: BTreeSet<u64>,
     barriers: Barriers,
     grants: Grants,
     /// The barriers of requests that wait for another's reply, by its token.
@@ -183,7 +185,8 @@ impl Fs {
             recalled_files: BTreeMap::new(),
             restores: BTreeMap::new(),
             progress_seen: 0,
-            direct_reads: BTreeSet::new(),
+            direct_reads: BTreeMap::new(),
+            abandoned_closes: BTreeSet::new(),
             translator: Translator::new(options),
             barriers: Barriers::default(),
             grants: Grants::default(),
@@ -283,45 +286,7 @@ impl Fs {
             self.count_safeguard("failed_writes");
             request = Request::GetAttributes { ino };
         }
-        if let Request::Read { ino, range, paged: true, .. } = request
-            && self.shadow_pages.is_mappable(ino)
-            && !self.core.has_exclusive_write(now, ino)
-        {
-            let old = self.shadow_pages.contents(ino, range.offset..range.end());
-            state.reread = Some(Box::new(Reread { ino, context, request: request.clone(), old }));
-            self.report_risk(now, Risk::MappedStores);
-        }
-        // A write would make the kernel drop the pages.
-        if let Request::Read { ino, range, paged: true, .. } = request
-            && !self.shadow_pages.is_writable(ino)
-        {
-            dfs_client::internal::on_paged_read(&mut self.core, ino, range);
-        }
-        if let Request::Write { handle, .. } = request
-            && self.kernel_cache.bypasses_pages(&request)
-        {
-            self.shadow_pages.on_direct_write(handle);
-        } else {
-            if let Request::Write { ino, kind: WriteKind::At, .. } = request {
-                self.mark_beyond_size(now, ino, u64::MAX);
-            }
-            // The page at an outdated size needs a shadow copy even under a write delegation.
-            state.pages = self.shadow_pages.on_request(&request, |ino| {
-                self.core.has_exclusive_write(now, ino)
-                    && !self.lease_gaps.is_in_doubt(ino)
-                    && self.kernel_cache.sizes(now, ino).is_none_or(|(kernel, size)| kernel >= size)
-            });
-            // A page without a shadow copy is written back in full. Keep the write delegation, so
-            // that a recall flushes such pages before another client can write.
-            if let Request::Read { ino, .. } | Request::Write { ino, .. } = &request
-                && self.shadow_pages.is_mappable(*ino)
-                && self.shadow_pages.has_unshadowed(*ino)
-            {
-                self.core.keep_exclusive_write(now, *ino);
-            }
-        }
-        let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
-        self.core.free_mapped(self.mapped_space.on_request(&mut state, &request, is_mappable));
+        self.track_pages(now, context, &request, &mut state);
         state.locked = grant_state::locked_inode(&request);
         if state != blank() {
             self.request_states.insert(token, state);
@@ -333,6 +298,68 @@ impl Fs {
             self.start_request(now, token, context, request);
         }
         self.drain(now);
+    }
+
+    /// Tells the safeguards which pages a request reads or changes.
+    fn track_pages(
+        &mut self,
+        now: Time,
+        context: Context,
+        request: &Request,
+        state: &mut RequestState,
+    ) {
+        if let Request::Read { ino, range, paged: true, .. } = *request
+            && self.shadow_pages.is_mappable(ino)
+            && !self.core.has_exclusive_write(now, ino)
+        {
+            let old = self.shadow_pages.contents(ino, range.offset..range.end());
+            state.reread = Some(Box::new(Reread { ino, context, request: request.clone(), old }));
+            self.report_risk(now, Risk::MappedStores);
+        }
+        // A write would make the kernel drop the pages.
+        if let Request::Read { ino, range, paged: true, .. } = *request
+            && !self.shadow_pages.is_writable(ino)
+        {
+            dfs_client::internal::on_paged_read(&mut self.core, ino, range);
+        }
+        if let Request::Write { handle, .. } = *request
+            && self.kernel_cache.bypasses_pages(request)
+        {
+            self.shadow_pages.on_direct_write(handle);
+        } else {
+            if let Request::Write { ino, kind: WriteKind::At, .. } = *request {
+                self.mark_beyond_size(now, ino, u64::MAX);
+            }
+            // The page at an outdated size needs a shadow copy even under a write delegation.
+            state.pages = self.shadow_pages.on_request(request, |ino| {
+                self.core.has_exclusive_write(now, ino)
+                    && !self.lease_gaps.is_in_doubt(ino)
+                    && self.kernel_cache.sizes(now, ino).is_none_or(|(kernel, size)| kernel >= size)
+            });
+            // A page without a shadow copy is written back in full. Keep the write delegation, so
+            // that a recall flushes such pages before another client can write.
+            if let Request::Read { ino, .. } | Request::Write { ino, .. } = request
+                && self.shadow_pages.is_mappable(*ino)
+                && self.shadow_pages.has_unshadowed(*ino)
+            {
+                self.core.keep_exclusive_write(now, *ino);
+            }
+        }
+        let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
+        self.core.free_mapped(self.mapped_space.on_request(state, request, is_mappable));
+    }
+
+    /// Starts a read again as if it had just arrived; see `kernel_cache/detours.rs`.
+    fn repeat_read(&mut self, now: Time, token: u64, read: Request) {
+        tracing::debug!(token, "repeating a read that an invalidation has skipped");
+        let thread = self.request_states.get(&token).map_or(0, |state| state.thread);
+        // Permissions were checked at the open.
+        let context = Context { uid: 0, gid: 0, pid: thread };
+
+        let mut state = RequestState { thread, ..RequestState::default() };
+        self.track_pages(now, context, &read, &mut state);
+        self.request_states.insert(token, state);
+        self.start_in_order(now, Pending::new(token, context, read));
     }
 
     /// Handles a signal to the requesting thread. A blocked lock request gets its reply promptly.
@@ -708,9 +735,18 @@ impl Fs {
     }
 
     fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        if let Reply::Bytes(_) = reply
+            && let Some(read) = self.kernel_cache.read_to_repeat(now, token)
+        {
+            return self.repeat_read(now, token, read);
+        }
+
         self.readers.on_reply(&mut self.core, now, token, &reply);
         self.shadow_pages.locks.on_reply(token, &reply);
-        self.direct_reads.remove(&token);
+        self.direct_reads.retain(|_, reads| {
+            reads.remove(&token);
+            !reads.is_empty()
+        });
         let mut shadowed = None;
         if let Some(state) = self.request_states.remove(&token) {
             if let Some(PageChange::Read(ino, _) | PageChange::Written { ino, .. }) = state.pages {

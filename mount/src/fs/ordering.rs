@@ -20,15 +20,17 @@ use super::request_state::RequestState;
 use super::requests::{Reply, Request};
 
 /// Asynchronous I/O can submit any number of reads. This many of at least this size run at a time.
+/// Each file has a share of at least one, so that those which wait do not hold up the others.
 const LARGE_READS_MAX: usize = 64;
 const LARGE_READ_BYTES: u64 = 64 << 10;
 
 impl Fs {
     pub(super) fn start_in_order(&mut self, now: Time, mut pending: Pending) {
-        if let Request::Read { range, paged: false, .. } = pending.request
+        if let Request::Read { ino, range, paged: false, .. } = pending.request
             && range.length >= LARGE_READ_BYTES
-            && self.direct_reads.insert(pending.token)
-            && let Some(&earlier) = self.direct_reads.iter().nth_back(LARGE_READS_MAX)
+            && self.direct_reads.entry(ino).or_default().insert(pending.token)
+            && let share = LARGE_READS_MAX.div_ceil(self.direct_reads.len())
+            && let Some(&earlier) = self.direct_reads[&ino].iter().nth_back(share)
         {
             return self.start_after(earlier, pending);
         }
@@ -69,17 +71,19 @@ impl Fs {
 
     /// The request whose reply this one must wait for.
     fn preceding_request(&self, pending: &Pending) -> Option<u64> {
-        let closed_file = |request: &Request| match request {
-            Request::Release { .. } => self.shadow_pages.locks.released_by(request),
+        let closed_file = |close: &Pending| match close.request {
+            Request::Release { .. } => self.shadow_pages.locks.released_by(&close.request),
+            // A new process may get the killed one's owner ID, and must not lose its locks.
+            Request::Flush { ino, .. } if self.abandoned_closes.contains(&close.token) => Some(ino),
             _ => None,
         };
         let ino = match pending.request {
             Request::SetLock { ino, .. } | Request::TestLock { ino, .. } => ino,
-            Request::Release { .. } => closed_file(&pending.request)?,
+            Request::Release { .. } => closed_file(pending)?,
             _ => return self.kernel_cache.preceding_write(&pending.request),
         };
         // close(2) does not wait for RELEASE, so the application takes the lock for released.
-        let closes = self.barriers.requests().filter(|it| closed_file(&it.request) == Some(ino));
+        let closes = self.barriers.requests().filter(|it| closed_file(it) == Some(ino));
         closes.map(|close| close.token).filter(|close| *close < pending.token).max()
     }
 

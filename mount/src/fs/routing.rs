@@ -5,6 +5,7 @@ use dfs_client::internal::{
     take_lost_inodes,
 };
 use dfs_client::{Call, Event, Invalidation, Output};
+use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -30,8 +31,9 @@ impl Fs {
     pub(super) fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
         self.pass_on_space(&call);
         let token = CallOwner::Translator { id }.token();
-        // An fsync must not revoke anything just to locate another directory's loss.
-        if let Some(ino) = self.translator.traced_directory(id) {
+        // An fsync must not revoke anything just to locate another directory's loss. A visit must
+        // not wait for a silent mount, because it holds the root directory's lock.
+        if let Some(ino) = self.translator.traced_directory(id).or_else(|| self.visited_file(id)) {
             return inspect_attributes(&mut self.core, now, token, ino, Freshness::Current);
         }
         match self.translator.twin(id) {
@@ -41,6 +43,11 @@ impl Fs {
             }
             None => self.core.submit(now, token, call),
         }
+    }
+
+    /// The file that the translator's call looks up for a visit.
+    fn visited_file(&self, id: u64) -> Option<InodeId> {
+        self.kernel_cache.visited_file(self.translator.entry_request(id)?)
     }
 
     /// Routes outputs until all parts are idle.
@@ -122,7 +129,7 @@ impl Fs {
                     let error = (reply != Reply::Done).then_some(Status::TimedOut);
                     self.end_grant(now, token, error);
                 }
-                false
+                true
             }
             CacheOutput::Reply { token, mut reply, mut policy } => {
                 cover_stores(&mut reply, &mut policy, |file| {
@@ -132,7 +139,9 @@ impl Fs {
                 });
                 self.rename_races.on_sent(now, token, &reply, &mut policy);
                 self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
-                self.outputs.push_back(FsOutput::Reply { token, reply, policy });
+                if !self.abandoned_closes.remove(&token) {
+                    self.outputs.push_back(FsOutput::Reply { token, reply, policy });
+                }
                 let has_followers = self.after_reply.contains_key(&token);
                 if has_followers {
                     self.start_followers(now, token);
@@ -207,7 +216,15 @@ impl Fs {
         }
     }
 
-    fn on_translator_result(&mut self, id: u64, result: CallResult) {
+    fn on_translator_result(&mut self, id: u64, mut result: CallResult) {
+        // To apply the attributes, the kernel might wait for pages that wait for the silent mount.
+        if let Ok(dfs_client::Reply::Query(QueryReply::Incomplete(Needs(file)))) = result
+            && self.translator.entry_request(id).is_some()
+        {
+            self.kernel_cache.on_visit_refused(file.ino);
+            self.grants.late_sizes.add(file.ino);
+            result = Err(Status::Busy);
+        }
         if let Some(recorder) = &mut self.recorder
             && let Ok(dfs_client::Reply::Op(OpReply::Written { attributes, .. })) = &result
         {

@@ -29,6 +29,8 @@ use crate::fuse::removal_watch::RemovalWatch;
 /// Maximum size of each pool. A pool grows whenever all its threads are in the kernel, so that
 /// blocked notifications do not delay those for other files.
 const THREADS_MAX: usize = 128;
+/// Each request that waits for the cluster can block a page invalidation for as long.
+const PAGE_THREADS_MAX: usize = THREADS_MAX + dfs_proto::limits::MOUNT_REQUESTS_MAX;
 
 // Codes of FUSE notifications (`enum fuse_notify_code`).
 const INVAL_INODE: i32 = 2;
@@ -199,7 +201,10 @@ impl Completion {
             }
             Notification::ApplySize { ino, .. } | Notification::AwaitLock { ino, .. } => {
                 static WARNING: Once = Once::new();
-                if let Err(error) = result {
+                // The mount itself refuses a visit while the file's writer is silent.
+                if let Err(error) = result
+                    && error.raw_os_error() != Some(libc::EBUSY)
+                {
                     WARNING.call_once(|| {
                         tracing::warn!(%error, ino = ino.0, "cannot reach a file through the mount \
                             point; reads may return zeros after another machine's truncation")
@@ -250,7 +255,7 @@ impl Notifier {
         };
         Ok(Notifier {
             dentries: start("notify-names", THREADS_MAX, true, Some(removals.clone()))?,
-            pages: start("notify-pages", THREADS_MAX, true, None)?,
+            pages: start("notify-pages", PAGE_THREADS_MAX, true, None)?,
             nonblocking: start("notify-attrs", 1, false, None)?,
             waits: start("notify-waits", THREADS_MAX, false, None)?,
             removals,

@@ -52,8 +52,12 @@ impl Kernel {
             self.sync_writes(ino).await;
         }
         self.check_writeback(ino)?;
-        let key = self.state(|state| state.thread.into());
-        self.reply_to(Request::Flush { ino, handle, key }).await.map(drop)
+        self.reply_to(Request::Flush { ino, handle, key: self.lock_owner() }).await.map(drop)
+    }
+
+    /// The owner of the calling process's fcntl locks.
+    pub fn lock_owner(&self) -> u64 {
+        self.state(|state| state.thread.into())
     }
 
     /// Sends RELEASE once no read-ahead or writeback uses the file.

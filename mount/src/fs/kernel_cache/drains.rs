@@ -233,15 +233,9 @@ impl Drains {
             return;
         }
         tracing::debug!(ino = %drain.ino, ?locked, "a drain skips locked pages");
-        drain.spans.clear();
-        let all = drain.scope.pages();
-        let mut first = 0;
-        for &(end, next) in &locked {
-            drain.spans.push(Span { first, end }.intersection(all));
-            first = first.max(next);
-        }
-        let last =
-            Notification::drop_pages(drain.ino, Span { first, ..Span::ALL }.intersection(all));
+        let gaps = locked.iter().map(|&(first, end)| Span { first, end });
+        drain.spans = drain.scope.pages().around(gaps.collect());
+        let last = Notification::drop_pages(drain.ino, drain.spans.pop().unwrap_or_default());
         (drain.wait, drain.skipped) = (Wait::Pages(notifications.send(last)), locked);
     }
 

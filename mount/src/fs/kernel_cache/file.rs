@@ -62,8 +62,11 @@ pub(super) struct File {
     may_regrow_to: u64,
     /// Whether such a reply, unlike that to a write, can also lower the size.
     may_shrink: bool,
-    /// Set until the first attributes arrive if an earlier process gave the kernel its size.
-    is_inherited: bool,
+    /// Set until the next attributes arrive if an earlier process gave the kernel its size, or a
+    /// visit was refused.
+    must_check_size: bool,
+    /// Whether a visit has been failed because the file's writer is silent.
+    pub is_visit_refused: bool,
     pub is_under_quota: bool,
     pub is_sparse: bool,
 }
@@ -78,7 +81,7 @@ impl File {
 
     /// A file of which the kernel may have any pages and any size.
     pub fn inherited() -> Self {
-        File { pages: Span::ALL, stale: Span::ALL, is_inherited: true, ..File::default() }
+        File { pages: Span::ALL, stale: Span::ALL, must_check_size: true, ..File::default() }
     }
 
     pub fn version(&self) -> u64 {
@@ -116,6 +119,11 @@ impl File {
         now < self.leased_until
     }
 
+    /// Whether a lease has ended without a recall.
+    pub fn has_expired_lease(&self, now: Time) -> bool {
+        self.leased_until != Time::default() && !self.is_leased(now)
+    }
+
     pub fn has_stale_pages(&self) -> bool {
         !self.stale.is_empty()
     }
@@ -139,7 +147,7 @@ impl File {
         {
             return;
         }
-        self.is_oversized |= std::mem::take(&mut self.is_inherited);
+        self.is_oversized |= std::mem::take(&mut self.must_check_size);
         if (version, size) != (self.version, self.size) {
             if !self.is_leased(now) {
                 self.mark_stale(Span::ALL);
@@ -288,8 +296,9 @@ impl File {
         self.is_oversized |= size > self.size;
     }
 
-    /// Leaves it to the next reply or short read to lower the size.
+    /// Leaves it to the next reply or short read to lower the size, unless a later visit can.
     pub fn on_visit_failed(&mut self) {
+        self.must_check_size |= std::mem::take(&mut self.is_visit_refused);
         self.is_oversized = false;
     }
 

@@ -310,6 +310,21 @@ impl Files {
         self.schedule_check(now, ino);
     }
 
+    /// Records pages that are filled after all invalidations so far.
+    pub fn on_read_repeated(&mut self, now: Time, ino: InodeId, span: Span) {
+        let next = Token(self.clock.0 + 1);
+        self.files.entry(ino).and_modify(|file| file.on_fill(next, span));
+        self.schedule_check(now, ino);
+    }
+
+    pub fn is_visited(&self, ino: InodeId) -> bool {
+        self.sent.values().any(|sent| sent.ino == ino && sent.dropped.is_none())
+    }
+
+    pub fn on_visit_refused(&mut self, ino: InodeId) {
+        self.files.entry(ino).and_modify(|file| file.is_visit_refused = true);
+    }
+
     /// Records that a write took effect at `actual` offset.
     pub fn on_written(&mut self, thread: u32, request: &InFlight, actual: u64) {
         let &InFlight::Write { ino, offset, end, paged, mapped: false } = request else { return };

@@ -24,6 +24,18 @@ impl KernelCache {
         self.files.is_open(ino)
     }
 
+    /// Called after an inspection, whose version omits what a silent mount has buffered. That
+    /// mount's recall has made the pages stale, unless their lease has expired instead.
+    pub(crate) fn on_inspected(&mut self, now: Time, ino: InodeId) {
+        if self.files.get(ino).is_some_and(|file| file.has_expired_lease(now)) {
+            self.files.on_lease_lost(now, ino);
+        }
+    }
+
+    pub(crate) fn on_visit_refused(&mut self, ino: InodeId) {
+        self.files.on_visit_refused(ino);
+    }
+
     /// Starts a refresh that nothing waits for, if the file needs one.
     pub(crate) fn refresh_file(&mut self, now: Time, ino: InodeId) {
         self.files.refresh(ino, None);

@@ -30,6 +30,10 @@ impl HeldReplies {
         self.new.push_back(token);
     }
 
+    pub fn contains(&self, token: Token) -> bool {
+        self.replies.contains_key(&token)
+    }
+
     pub fn poll_new(&mut self) -> Option<Token> {
         self.new.pop_front()
     }

@@ -51,6 +51,7 @@ pub(super) enum InFlight {
     },
     Read {
         ino: InodeId,
+        handle: Handle,
         range: ByteRange,
         paged: bool,
     },
@@ -72,6 +73,10 @@ pub(super) enum InFlight {
     },
     /// Unlocks, syncs, searches or closes a file.
     Finish {
+        ino: InodeId,
+    },
+    /// Uses an extended attribute. Linux reads one under the inode lock before each write.
+    Xattr {
         ino: InodeId,
     },
     Release,
@@ -129,8 +134,8 @@ impl InFlight {
                 name: Name::new(name.as_slice()).ok(),
                 mode: *mode,
             },
-            Request::Read { ino, range, paged, .. } => {
-                InFlight::Read { ino: *ino, range: *range, paged: *paged }
+            Request::Read { ino, handle, range, paged } => {
+                InFlight::Read { ino: *ino, handle: *handle, range: *range, paged: *paged }
             }
             Request::Write { ino, handle, offset, bytes, kind, .. } => {
                 let mapped = *kind == WriteKind::Mapped;
@@ -149,6 +154,9 @@ impl InFlight {
             | Request::Seek { ino, .. }
             | Request::Flush { ino, .. } => InFlight::Finish { ino: *ino },
             Request::Release { .. } | Request::ReleaseDirectory { .. } => InFlight::Release,
+            Request::Xattr { ino, .. }
+            | Request::SetXattr { ino, .. }
+            | Request::RemoveXattr { ino, .. } => InFlight::Xattr { ino: *ino },
             _ => return None,
         })
     }
@@ -177,6 +185,20 @@ impl InFlight {
                 | InFlight::Create { .. }
                 | InFlight::Name { cacheable: false, .. }
         )
+    }
+
+    /// Whether the holder of the file's inode lock may be waiting for this request.
+    pub fn may_block_inode(&self, file: InodeId) -> bool {
+        match *self {
+            InFlight::Revalidate { ino }
+            | InFlight::SetAttributes { ino, .. }
+            | InFlight::ModifyRange { ino, .. }
+            | InFlight::Read { ino, paged: true, .. }
+            | InFlight::Write { ino, .. }
+            | InFlight::Xattr { ino } => ino == file,
+            InFlight::Name { cacheable, .. } => !cacheable,
+            _ => false,
+        }
     }
 
     /// Whether the kernel may count this as a background request.
@@ -212,6 +234,14 @@ impl InFlightRequests {
     /// Returns the requesting thread and the request.
     pub fn get(&self, token: Token) -> Option<&(u32, InFlight)> {
         self.requests.get(&token)
+    }
+
+    /// The requests up to `last`, except writebacks.
+    pub fn up_to(&self, last: Token) -> impl Iterator<Item = (Token, &InFlight)> {
+        let old = self.requests.select(move |token, (_, request)| {
+            *token <= last && !matches!(request, InFlight::Write { mapped: true, .. })
+        });
+        old.map(|(token, (_, request))| (*token, request))
     }
 
     /// Removes a completed request. Its pages count as locked until the call to

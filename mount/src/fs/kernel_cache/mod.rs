@@ -26,6 +26,7 @@
 //! reused.
 
 mod acls;
+mod detours;
 mod drains;
 mod file;
 mod files;
@@ -59,6 +60,7 @@ use dfs_proto::types::{Attributes, InodeId, ROOT};
 use crate::fs::profile::KernelProfile;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
 use acls::Acls;
+use detours::Detours;
 use drains::Drains;
 use file::Source;
 use files::Files;
@@ -121,6 +123,7 @@ pub struct KernelCache {
     listings: Listings,
     held: HeldReplies,
     drains: Drains,
+    detours: Detours,
     notifications: Notifications,
     invalidations: Invalidations,
     requests: InFlightRequests,
@@ -595,6 +598,9 @@ impl KernelCache {
         } else {
             self.invalidations.on_invalidated(InvalidationId(id));
         }
+        if let Some(whole) = self.detours.on_notified(id) {
+            self.on_invalidated(now, whole);
+        }
         self.advance(now);
     }
 
@@ -648,6 +654,10 @@ impl KernelCache {
         self.invalidations.on_deadline(now);
         self.names.sweep(now);
         self.files.on_deadline(now);
+        let KernelCache { detours, files, requests, held, notifications, .. } = self;
+        for id in detours.on_deadline(now, files, requests, held, notifications) {
+            self.on_invalidated(now, id);
+        }
         self.timeouts.extend(self.drains.take_stalled(now).map(|id| Timeout::Drain { id }));
         let blocked = self.drains.take_blocked(now);
         self.timeouts.extend(blocked.map(|(id, ino)| Timeout::BlockedDrain { id, ino }));
@@ -661,7 +671,7 @@ impl KernelCache {
     pub fn next_deadline(&self) -> Time {
         let waits = self.held.next_deadline().min(self.drains.next_deadline());
         let recalls = self.invalidations.next_deadline().min(self.names.next_deadline());
-        recalls.min(self.files.next_deadline()).min(waits)
+        recalls.min(self.files.next_deadline()).min(waits).min(self.detours.next_deadline())
     }
 
     pub fn poll(&mut self) -> Option<CacheOutput> {
@@ -722,7 +732,7 @@ impl KernelCache {
             {
                 self.release(now, released);
             } else if let Some((id, notification)) = self.notifications.poll() {
-                self.notify(id, notification);
+                self.notify(now, id, notification);
             } else if let Some((id, drain)) = self.drains.poll_finished() {
                 if drain.scope.drops_all_pages() {
                     self.files.on_drained(drain.ino, drain.began);
@@ -737,12 +747,15 @@ impl KernelCache {
     fn on_invalidation_output(&mut self, now: Time, output: InvalidationOutput) {
         match output {
             InvalidationOutput::Send { id, invalidation } => {
-                self.notify(id.0, Notification::Invalidate(invalidation))
+                self.notify(now, id.0, Notification::Invalidate(invalidation))
             }
             InvalidationOutput::RecallDone { id } => {
                 self.outputs.push_back(CacheOutput::RecallDone { id: id.0 })
             }
-            InvalidationOutput::Done { id } => self.files.on_notified(id.0),
+            InvalidationOutput::Done { id } => {
+                self.detours.on_notified(id.0);
+                self.files.on_notified(id.0)
+            }
             InvalidationOutput::Settled(KernelInvalidation::Attributes { ino }) => {
                 for (token, reply) in
                     self.awaiting_mode_invalidation.remove(&ino).unwrap_or_default()
@@ -755,20 +768,29 @@ impl KernelCache {
     }
 
     /// Passes a notification to the driver.
-    fn notify(&mut self, id: u64, notification: Notification) {
+    fn notify(&mut self, now: Time, id: u64, notification: Notification) {
         tracing::debug!(id, ?notification, "notifying the kernel");
         self.files.on_notification(id, &notification);
+        if !self.detours.admit(now, id, &notification, &self.files, &mut self.notifications) {
+            return;
+        }
+
         match notification {
             Notification::Invalidate(invalidation) => {
                 self.outputs.push_back(CacheOutput::Invalidate { id, invalidation })
             }
             Notification::Extend { ino, size } => match &mut self.extensions {
                 Some(extensions) => extensions.push_back(SizeExtension { id, ino, size }),
-                None => self.files.on_notified(id),
+                None => {
+                    self.detours.on_notified(id);
+                    self.files.on_notified(id)
+                }
             },
             Notification::Visit(ino, visit) => match (self.can_visit, visit) {
                 (true, _) => self.tasks.push_back((id, KernelTask::Visit(ino, visit))),
-                (false, Visit::Lock) => self.notify(id, Notification::wait_for_inode_lock(ino)),
+                (false, Visit::Lock) => {
+                    self.notify(now, id, Notification::wait_for_inode_lock(ino))
+                }
                 (false, _) => self.files.on_notified(id),
             },
             Notification::Expire { parent, names } => {

@@ -15,8 +15,9 @@ use super::files::Released;
 use super::held::HeldReply;
 use super::in_flight::InFlight;
 use super::names::SentReply;
+use super::span::Span;
 use super::{CacheOutput, KernelCache, Leases, Timeout};
-use crate::fs::requests::{CachePolicy, ContentCache, Listing, Reply, Token};
+use crate::fs::requests::{CachePolicy, ContentCache, Listing, Reply, Request, Token};
 
 impl KernelCache {
     /// Sends or queues the reply to a request. `lookups` returns the kernel's lookup count for an
@@ -62,6 +63,26 @@ impl KernelCache {
             _ => self.held.add(token, HeldReply { reply, content, waits, countdown }),
         }
         self.advance(now);
+    }
+
+    /// Returns the read `token` if an invalidation has skipped it. Its data may then be too old.
+    pub(crate) fn read_to_repeat(&mut self, now: Time, token: u64) -> Option<Request> {
+        let &(_, InFlight::Read { ino, handle, range, paged }) = self.requests.get(Token(token))?
+        else {
+            return None;
+        };
+        if !self.detours.take_skipped(now, Token(token)) {
+            return None;
+        }
+
+        self.files.on_read_repeated(now, ino, Span::of_bytes(range.offset, range.end()));
+        Some(Request::Read { ino, handle, range, paged })
+    }
+
+    /// The file that this request looks up for a visit.
+    pub(crate) fn visited_file(&self, token: Token) -> Option<InodeId> {
+        let &(_, InFlight::Visit(ino)) = self.requests.get(token)? else { return None };
+        self.files.is_visited(ino).then_some(ino)
     }
 
     pub(crate) fn is_getattr(&self, token: u64) -> bool {
@@ -232,6 +253,7 @@ impl KernelCache {
         }
         let mut policy = CachePolicy::default();
         if let Some((thread, mut request)) = self.requests.end(token) {
+            self.detours.on_reply(token);
             self.files.on_reply(now, token, thread, &request, &mut reply);
             if !self.is_disabled {
                 policy = self.policy(now, &request, &reply, &lookups, leases);

@@ -44,6 +44,19 @@ impl Span {
         }
     }
 
+    /// The parts before, between and after the `gaps`. Some may be empty.
+    pub fn around(self, mut gaps: Vec<Span>) -> Vec<Span> {
+        gaps.sort_by_key(|gap| gap.first);
+
+        let (mut parts, mut first) = (Vec::new(), 0);
+        for gap in gaps {
+            parts.push(self.intersection(Span { first, end: gap.first }));
+            first = first.max(gap.end);
+        }
+        parts.push(self.intersection(Span { first, ..Span::ALL }));
+        parts
+    }
+
     /// The span that encloses the pages outside `other`.
     pub fn without(self, other: Span) -> Span {
         let mut rest = self.intersection(Span { first: 0, end: other.first });

@@ -385,6 +385,14 @@ impl Translator {
         }
     }
 
+    /// The request that this call answers with an entry, without resolving a name.
+    pub(crate) fn entry_request(&self, id: u64) -> Option<Token> {
+        match self.calls.continuation(CallId(id))? {
+            Continuation::Reply { token, kind: ReplyKind::Entry } => Some(*token),
+            _ => None,
+        }
+    }
+
     /// Starts a writeback of mapped pages that writes only the modified ranges.
     pub(crate) fn write_back(&mut self, token: Token, handle: Handle, writeback: Writeback) {
         match self.check_handle(handle, writeback.ino) {

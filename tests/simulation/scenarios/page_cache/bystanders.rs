@@ -16,7 +16,7 @@ use crate::world::SECOND;
 use crate::world::network::Pid;
 
 /// A seed with which mounts cache and buffer.
-const CACHING_SEED: u64 = 1;
+pub(super) const CACHING_SEED: u64 = 1;
 
 #[test]
 fn unlock_keeps_unchanged_pages_and_flushes_the_first_store() {
@@ -155,7 +155,7 @@ fn idle_files_are_recalled_only_after_their_writer_has_released_something() {
 const APPENDED_BYTES: u64 = 100 * 100;
 
 /// Appends enough records to get the write delegation, and leaves the last ones in the buffer.
-fn append(run: &mut Run, mount: Pid, text: &'static str) {
+pub(super) fn append(run: &mut Run, mount: Pid, text: &'static str) {
     run_job(run, mount, async move |kernel| {
         let file = open(&kernel, text, O_WRONLY | O_APPEND).await?;
         for _ in 0..100 {

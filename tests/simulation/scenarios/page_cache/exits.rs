@@ -16,6 +16,7 @@ use super::arrays::check_content;
 use super::jobs::{Job, create_with, open, run_job};
 use super::ranks::map_array;
 use super::verdict::Verdict;
+use super::waits::check_bystander;
 use super::{for_seeds, start_mounts};
 use crate::calls::write;
 use crate::kernel::{Linux, Load, Mapping, OpenFile, PAGE};
@@ -32,6 +33,8 @@ struct Finished {
     /// The last one has run no rank.
     mounts: [Pid; RANKS + 1],
     library: Pid,
+    /// A mapping on the last mount, which has not been used.
+    unused: Mapping,
     ino: InodeId,
     expected: Vec<u8>,
 }
@@ -52,6 +55,7 @@ impl Finished {
         let part = 12 * PAGE + random.below(12 * PAGE);
         let size = RANKS as u64 * part;
         let ino = create_with(&mut run, mounts[RANKS], "array", &random.bytes(size as usize));
+        let (_, unused) = run_job(&mut run, mounts[RANKS], async |it| map_array(&it).await);
         let ranks: [_; RANKS] = std::array::from_fn(|rank| {
             run_job(&mut run, mounts[rank], async move |kernel| {
                 let (file, mapping) = map_array(&kernel).await?;
@@ -64,7 +68,7 @@ impl Finished {
         // Data is slow, and other messages are not.
         run.world.network.speed.ns_per_byte = 4000;
         let expected = random.bytes(size as usize);
-        let mut job = Finished { run, random, mounts, library, ino, expected };
+        let mut job = Finished { run, random, mounts, library, unused, ino, expected };
         let load =
             if load == Load::Stalling || linux.has_temporary_pages() { Load::Light } else { load };
         let processes: [_; RANKS] = std::array::from_fn(|rank| {
@@ -200,6 +204,20 @@ fn a_new_leader_waits_for_a_silent_holder() {
         job.run.world.resume(holder);
         job.run.wait(stat).expect("a stat");
         job.read_with_library();
+    });
+}
+
+#[test]
+fn a_silent_holder_delays_no_bystander() {
+    with_paused_holder(|job, holder| {
+        let (mount, mapping, size) = (job.mounts[RANKS], job.unused, job.expected.len() as u64);
+        let reader = Job::start(&mut job.run, mount, async move |kernel| {
+            kernel.load(mapping, 0..size).await
+        });
+        check_bystander(&mut job.run, mount, "a claim");
+
+        job.run.world.resume(holder);
+        assert!(reader.join(&mut job.run) == job.expected, "stores are missing");
     });
 }
 

@@ -13,6 +13,7 @@ mod processes;
 mod ranks;
 mod records;
 mod verdict;
+mod waits;
 
 use std::cell::Cell;
 use std::rc::Rc;

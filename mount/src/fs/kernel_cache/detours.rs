@@ -1,0 +1,240 @@
+//! Completes the notifications that are blocked by a request which waits for the cluster.
+//!
+//! Such a request can keep pages or the inode locked for minutes. Every lock and unlock on the
+//! mount may need a refresh or drain of its file, and would wait as long.
+//!
+//! - The pages of a read have neither data nor stores. An invalidation *skips* them: it is sent
+//!   again in parts, and completes with those. The read is then repeated before its reply, so it
+//!   counts as if it had arrived after the invalidation.
+//! - A cached write keeps its last page locked only if that has no data either. The mount cannot
+//!   tell, so it skips the page once an invalidation of that page alone has blocked.
+//! - A size extension blocks on a skipped page only after it has set the size.
+//! - A wait for the inode lock concerns earlier holders, not the request that holds it now.
+//!
+//! Writebacks are never skipped, because a lock may protect their stores.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dfs_proto::countdown::Countdown;
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+
+use super::files::Files;
+use super::held::HeldReplies;
+use super::in_flight::{InFlight, InFlightRequests};
+use super::notifications::{Notification, Notifications, Visit};
+use super::span::Span;
+use crate::fs::requests::{KernelInvalidation, Token};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// An invalidation is divided at this check. Doing so needlessly only costs a repeated read.
+const CHECKS_TO_DIVIDE: u32 = 3;
+/// From this check on, a notification's thread is taken to be blocked rather than preempted.
+const CHECKS_TO_PRESUME: u32 = 5;
+
+/// What a notification may block on.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Need {
+    Pages(Span),
+    /// The page in which a size extension ends.
+    LastPage(Span),
+    InodeLock,
+    /// The inode lock, and the writebacks that a truncation holds back.
+    Writebacks,
+}
+
+#[derive(Debug)]
+struct Running {
+    ino: InodeId,
+    need: Need,
+    checks: u32,
+}
+
+/// Each attempt of a read gets twice the time of the last, so that a slow one completes.
+#[derive(Debug, Default)]
+struct Backoff {
+    delay: Duration,
+    until: Time,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Detours {
+    /// The notifications that may block, by ID.
+    running: BTreeMap<u64, Running>,
+    /// The ID of the invalidation that each part belongs to.
+    parts: BTreeMap<u64, u64>,
+    /// The requests whose locked pages are skipped.
+    skipped: BTreeMap<Token, (InodeId, Span)>,
+    repeated: BTreeMap<Token, Backoff>,
+    /// `None` while nothing is running.
+    next_check: Option<Countdown>,
+    /// The newest request at the last check.
+    checked: Token,
+}
+
+impl Detours {
+    /// Returns whether to send the notification. If not, its parts have been queued instead.
+    pub fn admit(
+        &mut self,
+        now: Time,
+        id: u64,
+        notification: &Notification,
+        files: &Files,
+        notifications: &mut Notifications,
+    ) -> bool {
+        let Some((ino, need)) = need_of(notification).filter(|it| files.is_open(it.0)) else {
+            return true;
+        };
+
+        self.running.insert(id, Running { ino, need, checks: 0 });
+        self.next_check.get_or_insert(Countdown::new(now, CHECK_INTERVAL));
+        !self.divide(id, None, notifications)
+    }
+
+    /// Returns the invalidation whose last part this was.
+    pub fn on_notified(&mut self, id: u64) -> Option<u64> {
+        self.running.remove(&id);
+        if self.running.is_empty() {
+            self.next_check = None;
+        }
+
+        let whole = self.parts.remove(&id)?;
+        self.parts.values().all(|other| *other != whole).then_some(whole)
+    }
+
+    /// Returns whether a read that has its data must be repeated.
+    pub fn take_skipped(&mut self, now: Time, read: Token) -> bool {
+        let is_skipped = self.skipped.remove(&read).is_some();
+        if is_skipped {
+            let backoff = self.repeated.entry(read).or_default();
+            backoff.delay = 2 * backoff.delay.max(CHECKS_TO_DIVIDE * CHECK_INTERVAL);
+            backoff.until = now + backoff.delay;
+        }
+        is_skipped
+    }
+
+    pub fn on_reply(&mut self, token: Token) {
+        self.skipped.remove(&token);
+        self.repeated.remove(&token);
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        self.next_check.map_or(Time::NEVER, |countdown| countdown.next_check())
+    }
+
+    /// Divides blocked invalidations. Returns the other notifications that count as complete.
+    pub fn on_deadline(
+        &mut self,
+        now: Time,
+        files: &Files,
+        requests: &InFlightRequests,
+        held: &HeldReplies,
+        notifications: &mut Notifications,
+    ) -> Vec<u64> {
+        if !self.next_check.as_mut().is_some_and(|countdown| countdown.is_over(now)) {
+            return Vec::new();
+        }
+        self.next_check = Some(Countdown::new(now, CHECK_INTERVAL));
+        let checked = std::mem::replace(&mut self.checked, files.clock());
+        self.running.values_mut().for_each(|running| running.checks += 1);
+
+        let slow = self.running.iter().filter(|(_, it)| it.checks >= CHECKS_TO_DIVIDE);
+        let slow = Vec::from_iter(slow.map(|(id, _)| *id));
+        let waiting = Vec::from_iter(requests.up_to(checked).filter(|it| !held.contains(it.0)));
+        let mut complete = Vec::new();
+        for id in slow {
+            let Running { ino, need, checks } = self.running[&id];
+            let is_blocked =
+                checks >= CHECKS_TO_PRESUME && requests.writebacks(ino).next().is_none();
+            let mut waiting = waiting.iter().copied();
+
+            let is_complete = match need {
+                Need::Pages(span) | Need::LastPage(span) => {
+                    let mut doubtful = None;
+                    for (token, request) in waiting.filter(|(_, it)| it.inode() == Some(ino)) {
+                        let pages = empty_pages(request, files);
+                        let is_spared = self.repeated.get(&token).is_some_and(|it| now < it.until);
+                        if is_spared || !pages.overlaps(span) {
+                            continue;
+                        }
+
+                        let is_proven = is_blocked && pages == span;
+                        if is_proven || matches!(request, InFlight::Read { .. }) {
+                            self.skipped.insert(token, (ino, pages));
+                        } else if pages != span {
+                            doubtful = Some(pages);
+                        }
+                    }
+                    let is_divided = self.divide(id, doubtful, notifications);
+                    !is_divided && is_blocked && !self.skipped_in(ino, span).is_empty()
+                }
+                Need::Writebacks if requests.truncation(ino).is_some() => false,
+                Need::InodeLock | Need::Writebacks => {
+                    is_blocked && waiting.any(|(_, request)| request.may_block_inode(ino))
+                }
+            };
+            if is_complete {
+                tracing::debug!(id, %ino, ?need, "a blocked notification has had its effect");
+                complete.push(id);
+            }
+        }
+        complete
+    }
+
+    fn skipped_in(&self, file: InodeId, span: Span) -> Vec<Span> {
+        let skipped = self.skipped.values().filter(|(ino, it)| *ino == file && it.overlaps(span));
+        skipped.map(|(_, pages)| *pages).collect()
+    }
+
+    /// Replaces an invalidation with parts around the skipped pages, and one for the `doubtful`
+    /// page. Returns `false` if there are no such pages.
+    fn divide(
+        &mut self,
+        id: u64,
+        doubtful: Option<Span>,
+        notifications: &mut Notifications,
+    ) -> bool {
+        let Running { ino, need: Need::Pages(span), .. } = self.running[&id] else { return false };
+        let mut gaps = self.skipped_in(ino, span);
+        gaps.extend(doubtful);
+        if gaps.is_empty() {
+            return false;
+        }
+
+        tracing::debug!(id, %ino, ?gaps, "an invalidation skips the pages of waiting requests");
+        self.running.remove(&id);
+        for part in span.around(gaps).into_iter().chain(doubtful) {
+            self.parts.insert(notifications.send(Notification::drop_pages(ino, part)), id);
+        }
+        true
+    }
+}
+
+fn need_of(notification: &Notification) -> Option<(InodeId, Need)> {
+    match *notification {
+        Notification::Extend { ino, size } => {
+            Some((ino, Need::LastPage(Span::of_bytes(size - 1, size))))
+        }
+        Notification::Visit(ino, Visit::Lock) => Some((ino, Need::InodeLock)),
+        // For a file, this is `Notification::wait_for_inode_lock`.
+        Notification::Invalidate(KernelInvalidation::Entry { parent, .. }) => {
+            Some((parent, Need::Writebacks))
+        }
+        _ => {
+            let (ino, dropped) = notification.target()?;
+            Some((ino, Need::Pages(dropped.filter(|span| !span.is_empty())?)))
+        }
+    }
+}
+
+/// The pages that have no data if this request keeps them locked.
+fn empty_pages(request: &InFlight, files: &Files) -> Span {
+    match *request {
+        InFlight::Read { range, paged: true, .. } => Span::of_bytes(range.offset, range.end()),
+        InFlight::Write { end, paged: true, mapped: false, .. } if !files.is_old_kernel => {
+            Span::of_bytes(end.saturating_sub(1), end)
+        }
+        _ => Span::default(),
+    }
+}
