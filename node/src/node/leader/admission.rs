@@ -635,8 +635,7 @@ impl Admission {
                     (&query, &answer)
                     && if_delegated != IfDelegated::Revoke
                     && namespace.session(session).is_some_and(|record| record.is_caching)
-                    && let Some(writer) = namespace.writer(*ino).filter(|it| *it != session)
-                    && self.caching.leases.is_expired(io.now, writer)
+                    && self.has_silent_writer(io, namespace, session, *ino)
                 {
                     answer = QueryReply::Incomplete(Needs(found));
                 }
@@ -657,6 +656,19 @@ impl Admission {
             }
             Err(status) => metadata.fail(io, reply_to, status),
         }
+    }
+
+    /// Whether the session's queries about the inode would wait for one that does not respond.
+    fn has_silent_writer(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        session: SessionId,
+        ino: InodeId,
+    ) -> bool {
+        let writer = namespace.writer(ino).filter(|it| *it != session);
+        let claimants = self.caching.claims_in_the_way(namespace, session, ino).map(|(it, _)| it);
+        claimants.chain(writer).any(|it| self.caching.leases.is_expired(io.now, it))
     }
 
     /// The write delegations and store claims that the query waits for next.
