@@ -206,6 +206,11 @@ impl Ledger {
 impl Record {
     pub const UNPLACED: Record = Record::Loss { scope: ANYWHERE, is_reported_outside: false };
 
+    /// Buffered changes of an unknown program.
+    pub fn unflushed(ino: InodeId) -> Record {
+        Record::Unflushed(ino)
+    }
+
     pub fn key(&self) -> Key {
         match *self {
             Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),

@@ -259,7 +259,7 @@ impl Guard<'_> {
             {
                 match refused {
                     Refused::Release(handle) => ledger.remove(Key::Handle(Handle(handle))),
-                    Refused::Writeback(ino) => ledger.insert(Record::Unflushed(ino)),
+                    Refused::Writeback(ino) => ledger.insert(Record::unflushed(ino)),
                 }
                 if let Some((offset, bytes)) = ledger.poll_write() {
                     file.write(offset, &bytes)?;
