@@ -18,7 +18,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 
 use super::kernel_cache::DrainScope;
-use super::ledger::{Key, Ledger, OpenHandle, Record};
+use super::ledger::{Entry, Key, Ledger, Link, OpenHandle, Record};
 use super::mmap::barriers::Blocked;
 use super::mmap::shadow_pages::ShadowPages;
 use super::recorder::Recorder;
@@ -52,15 +52,23 @@ impl Fs {
     /// Returns the number of inodes whose buffered changes were lost with that process.
     pub(crate) fn inherit(&mut self, now: Time, ledger: Ledger, predecessor: Predecessor) -> usize {
         let mut handles = Vec::new();
+        let mut writers = Vec::new();
         let mut unflushed = BTreeSet::new();
         for record in ledger.records() {
             self.translator.losses.errors.inherit(record);
             match record {
                 Record::Handle(open) => handles.push(open),
-                Record::Unflushed(ino) => _ = unflushed.insert(ino),
+                Record::Unflushed(ino, job) => {
+                    unflushed.insert(ino);
+                    writers.push((ino, job));
+                }
+                Record::Damage(link) => self.translator.losses.publication.damage.inherit(link),
                 Record::Link(link) => self.translator.losses.parents.insert(link),
                 _ => {}
             }
+        }
+        for (ino, job) in writers {
+            self.translator.losses.parents.set_writer(ino, job);
         }
 
         Self::log_losses(&unflushed);
@@ -71,7 +79,7 @@ impl Fs {
                 self.readers.add(open.ino, open.handle);
             }
         }
-        self.translator.on_inodes_lost(&unflushed, &BTreeSet::new(), |handle| {
+        self.translator.on_inodes_lost(&unflushed, &unflushed, |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });
         self.kernel_cache.inherit(now, &handles);
@@ -107,6 +115,7 @@ impl Fs {
             tracing::error!("changes that were not synced are lost with the old cluster");
             self.translator.losses.errors.mark_all_directories(Status::SessionGone);
         }
+        self.translator.losses.session_of = old.translator.losses.session_of;
         self.sessions_lost = old.sessions_lost + 1;
         let is_link = |output: &FsOutput| matches!(output, FsOutput::Link(_));
         self.outputs.extend(old.outputs.into_iter().filter(is_link));
@@ -232,6 +241,7 @@ impl Fs {
     /// Called after each input.
     pub(super) fn update_ledger(&mut self, now: Time) {
         let changed_errors = self.translator.losses.errors.take_changed();
+        let changed_damage = self.translator.losses.publication.damage.take_changed();
         let Some(mut recorder) = self.recorder.take() else {
             return self.translator.losses.relinked.clear();
         };
@@ -239,9 +249,10 @@ impl Fs {
 
         let written = touched.drain(..).filter(|ino| self.is_unflushed(*ino));
         for ino in written.chain(new_changes(&self.core, journal_seen).flatten().copied()) {
-            if ledger.get(Key::Inode(ino)) != Some(Record::Unflushed(ino)) {
+            let record = Record::Unflushed(ino, self.translator.losses.parents.writer(ino));
+            if ledger.get(Key::Inode(ino)) != Some(record) {
                 self.record_links(ledger, ino);
-                ledger.insert(Record::Unflushed(ino));
+                ledger.insert(record);
             }
         }
         while let Some(ino) = self.translator.losses.relinked.pop() {
@@ -251,12 +262,15 @@ impl Fs {
         }
 
         outdated.extend(changed_errors);
+        outdated.extend(changed_damage);
         if now >= *next_sweep {
             *next_sweep = now + SWEEP_INTERVAL;
             outdated.extend(self.translator.locking_handles().map(Key::Handle));
             // Most of these are still unflushed, and need not be sorted.
+            let ancestors = self.record_needed_ancestors(ledger);
             let changed = ledger
                 .changes()
+                .filter(|old| !matches!(old, Record::Link(link) if ancestors.contains(link)))
                 .filter(|old| self.current_record(old.key(), Some(*old)) != Some(*old));
             outdated.extend(changed.map(|record| record.key()));
         }
@@ -283,7 +297,13 @@ impl Fs {
         for ino in changed.filter(|ino| is_unflushed(&self.core, *ino)) {
             assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(..))), "{ino}");
         }
-        for key in self.translator.losses.errors.keys() {
+        for key in self
+            .translator
+            .losses
+            .errors
+            .keys()
+            .chain(self.translator.losses.publication.damage.keys())
+        {
             assert!(ledger.get(key).is_some(), "{key:?}");
         }
         for record in ledger.records() {
@@ -302,7 +322,36 @@ impl Fs {
     fn record_links(&self, ledger: &mut Ledger, ino: InodeId) {
         for link in self.translator.losses.parents.links_of(ino) {
             ledger.insert(Record::Link(link));
+
+            let mut directory = link.entry.directory;
+            while let Some(above) = self.translator.losses.parents.named_link(directory)
+                && let record = Record::Link(above)
+                && ledger.get(record.key()) != Some(record)
+            {
+                ledger.insert(record);
+                directory = above.entry.directory;
+            }
         }
+    }
+
+    /// Returns the links of the directories above the inodes that could lose changes. Records those
+    /// that have been moved.
+    fn record_needed_ancestors(&self, ledger: &mut Ledger) -> BTreeSet<Link> {
+        let mut ancestors = BTreeSet::new();
+        for record in ledger.changes() {
+            let Record::Link(mut link) = record else { continue };
+            if !self.needs_links(link.ino) {
+                continue;
+            }
+            while let Some(above) = self.translator.losses.parents.named_link(link.entry.directory)
+                && ancestors.insert(above)
+            {
+                link = above;
+            }
+        }
+
+        ancestors.iter().for_each(|link| ledger.insert(Record::Link(*link)));
+        ancestors
     }
 
     /// Whether the mount would lose anything if it ended now.
@@ -319,6 +368,10 @@ impl Fs {
     fn current_record(&self, key: Key, old: Option<Record>) -> Option<Record> {
         match (key, old) {
             (Key::Session(_), _) => old,
+            (Key::Damage { directory, job, name_hash }, _) => {
+                let damage = &self.translator.losses.publication.damage;
+                damage.get(Entry { directory, name_hash }, job).map(Record::Damage)
+            }
             (Key::Handle(handle), _) => self.describe(handle).map(Record::Handle),
             (Key::Link { ino, .. }, _) if !self.needs_links(ino) => None,
             (Key::Link { ino, .. }, _) => {

@@ -30,6 +30,11 @@ pub(crate) enum Key {
     Loss(u64),
     /// Any mark but [`Mark::Sync`].
     Directory(Mark),
+    Damage {
+        directory: InodeId,
+        job: Job,
+        name_hash: u64,
+    },
     Inode(InodeId),
     Link {
         ino: InodeId,
@@ -50,10 +55,11 @@ pub(crate) enum Record {
         cached_until: Time,
     },
     Handle(OpenHandle),
-    /// The inode may have buffered changes.
-    Unflushed(InodeId),
-    /// Where an inode is that has buffered changes or is open for writing.
+    /// The inode may have buffered changes of this job.
+    Unflushed(InodeId, Job),
+    /// Where an inode is that has buffered changes or is open for writing, or a directory above it.
     Link(Link),
+    Damage(DamagedLink),
     Mark(Mark),
     /// A loss in an unknown directory. Up to 0.5.0, `scope` could also be the directory of a quota,
     /// or 0 for none, and an fsync outside that quota could have reported the loss.
@@ -109,6 +115,39 @@ pub(crate) struct Link {
     pub ino: InodeId,
     pub entry: Entry,
     pub is_directory: bool,
+}
+
+/// The processes that count as one program with all its steps and retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Job(pub u32);
+
+impl Job {
+    pub const UNKNOWN: Job = Job(0);
+    /// Process IDs are smaller.
+    const FIRST_USER: u32 = 1 << 22;
+
+    /// A Unix session, or else all of the user's processes whose sessions are hidden.
+    pub fn new(session: Option<u32>, uid: u32) -> Job {
+        Job(session.unwrap_or(Job::FIRST_USER.saturating_add(uid)))
+    }
+}
+
+/// A link on the path to a job's lost changes; see `translate/damage.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DamagedLink {
+    pub ino: InodeId,
+    pub entry: Entry,
+    pub job: Job,
+    pub is_directory: bool,
+    /// Whether the inode's creation has survived, so that its absence proves a removal.
+    pub is_committed: bool,
+}
+
+impl DamagedLink {
+    pub fn key(self) -> Key {
+        let Entry { directory, name_hash } = self.entry;
+        Key::Damage { directory, job: self.job, name_hash }
+    }
 }
 
 /// A session token without the alignment of 128 bits, which would enlarge every record.
@@ -177,7 +216,7 @@ impl Ledger {
     /// The records of buffered changes and their links, in any order.
     pub fn changes(&self) -> impl Iterator<Item = Record> {
         let records = self.records.values().map(|(_, record)| *record);
-        records.filter(|record| matches!(record, Record::Unflushed(_) | Record::Link(_)))
+        records.filter(|record| matches!(record, Record::Unflushed(..) | Record::Link(_)))
     }
 
     pub fn insert(&mut self, record: Record) {
@@ -208,14 +247,15 @@ impl Record {
 
     /// Buffered changes of an unknown program.
     pub fn unflushed(ino: InodeId) -> Record {
-        Record::Unflushed(ino)
+        Record::Unflushed(ino, Job::UNKNOWN)
     }
 
     pub fn key(&self) -> Key {
         match *self {
             Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),
             Record::Handle(open) => Key::Handle(open.handle),
-            Record::Unflushed(ino) => Key::Inode(ino),
+            Record::Unflushed(ino, _) => Key::Inode(ino),
+            Record::Damage(link) => link.key(),
             Record::Link(Link { ino, entry, .. }) => Key::Link { ino, directory: entry.directory },
             Record::Mark(mark) => mark.key(),
             Record::History { .. } => Key::History,
@@ -225,12 +265,12 @@ impl Record {
 
     /// Whether a successor that inherits this record has a loss to report for the whole mount.
     pub fn fails_sync_of_root(&self) -> bool {
-        matches!(self, Record::Unflushed(_) | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT)))
+        matches!(self, Record::Unflushed(..) | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT)))
     }
 
     /// Four little-endian words: the kind, an inode, a handle or scope, and flags. A session has
-    /// its token and time in the last three, and a link its entry in the last two. Readers skip
-    /// kinds that they do not know.
+    /// its token and time in the last three, and a link its entry in the last two. A damaged link
+    /// has its flags and job above the kind. Readers skip kinds that they do not know.
     fn encode(&self) -> [u8; RECORD_BYTES] {
         let words = match *self {
             Record::Handle(open) => {
@@ -240,7 +280,11 @@ impl Record {
                 let flags = (0..).zip(flags.into_iter().chain([open.is_fenced, open.has_error]));
                 [1, open.ino.0, open.handle.0, flags.map(|(bit, set)| u64::from(set) << bit).sum()]
             }
-            Record::Unflushed(ino) => [2, ino.0, ANYWHERE, 0],
+            Record::Unflushed(ino, job) => [2, ino.0, ANYWHERE, job.0.into()],
+            Record::Damage(DamagedLink { ino, entry, job, is_directory, is_committed }) => {
+                let flags = u64::from(is_directory) << 8 | u64::from(is_committed) << 9;
+                [11 | flags | u64::from(job.0) << 32, ino.0, entry.directory.0, entry.name_hash]
+            }
             Record::Mark(Mark::Sync(ino)) => [3, ino.0, 0, 0],
             Record::Loss { scope, is_reported_outside } => {
                 [4, 0, scope, is_reported_outside.into()]
@@ -277,7 +321,7 @@ impl Record {
                 is_fenced: flag(7),
                 has_error: flag(8),
             }),
-            2 => Record::Unflushed(ino),
+            2 => Record::Unflushed(ino, Job(flags as u32)),
             3 => Record::Mark(Mark::Sync(ino)),
             4 => Record::Loss { scope: number, is_reported_outside: flag(0) },
             5 => Record::Session { token: StoredToken([ino.0, number]), cached_until: Time(flags) },
@@ -288,6 +332,13 @@ impl Record {
             8 => Record::Mark(Mark::NewEntry(ino)),
             9 => Record::Mark(Mark::Ancestors(ino)),
             10 => Record::History { evicted_up_to: ino.0 },
+            _ if kind as u8 == 11 => Record::Damage(DamagedLink {
+                ino,
+                entry: Entry { directory: InodeId(number), name_hash: flags },
+                job: Job((kind >> 32) as u32),
+                is_directory: kind >> 8 & 1 == 1,
+                is_committed: kind >> 9 & 1 == 1,
+            }),
             _ => return None,
         })
     }
@@ -319,11 +370,15 @@ mod tests {
         };
         let loss = Record::Loss { scope: ANYWHERE, is_reported_outside: true };
         let link = Link { ino, entry: Entry::new(InodeId(5), b"a"), is_directory: false };
-        assert_eq!(record([2, 7, 5, 0]), Record::Unflushed(ino), "0.5.0 records a quota");
+        let (entry, job) = (link.entry, Job(3));
+        let damaged = DamagedLink { ino, entry, job, is_directory: false, is_committed: true };
+        assert_eq!(record([2, 7, 5, 0]), Record::unflushed(ino), "0.5.0 records a quota");
         for (words, expected) in [
             ([1, 7, 9, 0b1010_1110], Record::Handle(open)),
             ([1, 7, 9, 0b1_1010_1110], Record::Handle(OpenHandle { has_error: true, ..open })),
-            ([2, 7, u64::MAX, 0], Record::Unflushed(ino)),
+            ([2, 7, u64::MAX, 0], Record::unflushed(ino)),
+            ([2, 7, u64::MAX, 3], Record::Unflushed(ino, job)),
+            ([0x3_0000_020b, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Damage(damaged)),
             ([3, 7, 0, 0], Record::Mark(Mark::Sync(ino))),
             ([6, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(link)),
             ([7, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(Link { is_directory: true, ..link })),

@@ -241,6 +241,12 @@ impl Fs {
         self.translator.set_identify(identify);
     }
 
+    /// Tells jobs apart by their threads' Unix sessions, instead of by their users.
+    pub(crate) fn with_sessions(mut self, session_of: fn(u32) -> Option<u32>) -> Self {
+        self.translator.losses.session_of = Some(session_of);
+        self
+    }
+
     pub(crate) fn with_read_only_probe(mut self, probe: ReadOnlyProbe) -> Self {
         self.translator.set_read_only_probe(probe);
         self

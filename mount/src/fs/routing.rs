@@ -33,7 +33,7 @@ impl Fs {
         let token = CallOwner::Translator { id }.token();
         // An fsync must not revoke anything just to locate another directory's loss. A visit must
         // not wait for a silent mount, because it holds the root directory's lock.
-        if let Some(ino) = self.translator.traced_directory(id).or_else(|| self.visited_file(id)) {
+        if let Some(ino) = self.translator.traced_inode(id).or_else(|| self.visited_file(id)) {
             return inspect_attributes(&mut self.core, now, token, ino, Freshness::Current);
         }
         match self.translator.twin(id) {
@@ -178,8 +178,11 @@ impl Fs {
                     Event::Ready { cluster } => self.cluster = Some(cluster),
                     Event::DataLost(_) => {
                         self.recorder.iter_mut().for_each(|it| it.sweep_now());
-                        for (ino, status) in take_lost_inodes(&mut self.core) {
-                            self.translator.losses.record(ino, status);
+                        let lost = take_lost_inodes(&mut self.core);
+                        for (&ino, &status) in &lost {
+                            self.translator
+                                .losses
+                                .record_among(ino, status, |it| lost.contains_key(&it));
                         }
                     }
                     _ => {}

@@ -192,8 +192,12 @@ fn every_report_survives_a_crash() {
         }
         let sync = Request::Sync { ino: job, handle: Some(open), directory: true };
         assert_eq!(world.call(sync) != Reply::Done, is_first);
-        assert_eq!(create_fails(world, job), is_first);
+        assert!(create_fails(world, job) && create_fails(world, top));
     }
+
+    assert_eq!(world.call(Request::Unlink { parent: job, name: "f".into() }), Reply::Done);
+    world.crash();
+    assert!(!create_fails(world, job) && !create_fails(world, top));
 }
 
 #[test]

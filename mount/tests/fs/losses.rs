@@ -25,13 +25,14 @@ pub fn make_quota(world: &mut World, name: &str) -> InodeId {
 }
 
 /// Leaves a buffered write in a new file, and nothing else unflushed.
-pub fn buffer_write(world: &mut World, parent: InodeId) {
+pub fn buffer_write(world: &mut World, parent: InodeId) -> InodeId {
     let mode = OpenMode { write: true, ..OpenMode::default() };
     let create = Request::Create { parent, name: "f".into(), permissions: 0o644, umask: 0, mode };
     let Reply::Created(handle, file) = world.call(create) else { panic!("cannot create") };
     assert!(!sync_fails(world, parent));
     world.write(file.ino, handle, 0, b"lost", WriteKind::At);
     assert_eq!(world.mounts[0].dirty_files(), 1);
+    file.ino
 }
 
 pub fn sync_fails(world: &mut World, ino: InodeId) -> bool {
@@ -125,16 +126,62 @@ fn failed_commit_is_reported_once_to_each_open_descriptor() {
 }
 
 #[test]
+fn recreating_a_lost_directory_does_not_hide_its_files() {
+    let world = &mut caching_world(1);
+    let table = make(world, ROOT, "table", NewKind::Directory);
+    let part = make(world, table, "part", NewKind::Directory);
+    make(world, part, "data", NewKind::File);
+    world.lose_session();
+
+    assert!(create_fails(world, table));
+    world.call(Request::Lookup { parent: table, name: "part".into() });
+    let part = make(world, table, "part", NewKind::Directory);
+    assert!(create_fails(world, table) && create_fails(world, table));
+    make(world, part, "data", NewKind::File);
+    assert!(!create_fails(world, table));
+}
+
+#[test]
+fn a_refused_job_can_remove_a_file_that_is_missing() {
+    let world = &mut caching_world(1);
+    let out = make(world, ROOT, "out", NewKind::Directory);
+    make(world, out, "data", NewKind::File);
+    world.lose_session();
+
+    for is_first in [true, false] {
+        assert_eq!(world.call(Request::Lookup { parent: out, name: "data".into() }), Reply::Absent);
+        assert_eq!([create_fails(world, out), create_fails(world, out)], [is_first; 2]);
+    }
+}
+
+#[test]
+fn writing_and_syncing_repairs_a_file() {
+    let world = &mut caching_world(1);
+    let ino = buffer_write(world, ROOT);
+    world.lose_session();
+
+    let handle = world.open(ino, true);
+    assert_eq!([world.sync(ino, handle), world.sync(ino, handle)], [false, true]);
+    world.write(ino, handle, 0, b"again", WriteKind::At);
+    assert!(create_fails(world, ROOT) && create_fails(world, ROOT));
+    assert!(world.sync(ino, handle) && !create_fails(world, ROOT));
+}
+
+#[test]
 fn loss_follows_a_rename() {
     for moves_directory in [true, false] {
         let world = &mut caching_world(1);
         let [job, done] = ["job", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));
-        buffer_write(world, job);
+        let ino = buffer_write(world, job);
         world.lose_session();
         assert!(!sync_fails(world, done));
 
         let (parent, name) = if moves_directory { (ROOT, "job") } else { (job, "f") };
-        assert_eq!(move_entry(world, parent, name, done), Reply::Error(Status::SessionGone));
+        for _ in 0..2 {
+            assert_eq!(move_entry(world, parent, name, done), Reply::Error(Status::SessionGone));
+        }
+        let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        world.call(Request::SetAttributes { ino, set });
         assert_eq!(move_entry(world, parent, name, done), Reply::Done);
         assert_eq!([done, done].map(|ino| sync_fails(world, ino)), [true, false]);
     }

@@ -5,7 +5,8 @@
 //!   descriptor and one that was open.
 //! - The next create or rename in its directory has failed.
 //!
-//! No call fails twice, and none fails in a directory without changes.
+//! No fsync fails twice, nor does another job's create, and nothing fails in a directory without
+//! changes. The job itself cannot publish a damaged result until it has removed that.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -47,6 +48,8 @@ enum Probe {
     SyncFile(InodeId),
     SyncDirectory(InodeId),
     Publish(InodeId),
+    /// A create by another job.
+    Unrelated(InodeId),
 }
 
 impl Probe {
@@ -60,8 +63,9 @@ impl Probe {
                 let (old, new) = (name("old"), name("new"));
                 kernel.rename(ino, &old, ino, &new, RenameMode::Exchange).await.map(drop)
             }
-            Probe::Publish(ino) => {
-                let marker = create(ino, &choice.to_string(), NewKind::File, 0);
+            Probe::Publish(ino) | Probe::Unrelated(ino) => {
+                let user = u32::from(self == Probe::Unrelated(ino));
+                let marker = create(ino, &choice.to_string(), NewKind::File, user);
                 kernel.call(marker, choice).await.map(drop)
             }
         }
@@ -259,7 +263,15 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
         assert!(failed.contains(&Probe::Publish(change.directory)), "published {change:?}");
     }
     assert!(!failed.contains(&Probe::SyncDirectory(quiet)) && !failed_descriptors.contains(&quiet));
-    for probe in probes.into_iter().chain([quiet, top].map(Probe::Publish)) {
+    for change in lost.iter().filter(|change| change.size_and_mode.is_some()) {
+        for ino in [change.directory, top] {
+            assert!(scene.fails(Probe::Publish(ino)), "a retry in {ino} published {change:?}");
+        }
+    }
+
+    probes.retain(|probe| !matches!(probe, Probe::Publish(_)));
+    probes.extend(busy.map(Probe::Unrelated));
+    for probe in probes.into_iter().chain([Probe::Publish(quiet)]) {
         assert!(!scene.fails(probe), "{probe:?} has nothing to report");
     }
     lost.len()
@@ -278,5 +290,91 @@ fn no_sync_succeeds_for_a_lost_change() {
             }
         }
         panic!("nothing was lost");
+    });
+}
+
+/// How a job's output is removed before it starts again.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Cleanup {
+    Tree,
+    Files,
+    OnAnotherMachine,
+}
+
+impl Scene {
+    fn succeeds(&mut self, call: Call) -> bool {
+        let result = self.run.call(self.worker, call);
+        result.inspect_err(|status| assert_eq!(status.errno(), libc::EIO)).is_ok()
+    }
+
+    /// Leaves `directory` with the file "data", which is empty or missing.
+    fn lose_file(&mut self, directory: InodeId, is_missing: bool) -> InodeId {
+        assert!(!self.fails(Probe::SyncDirectory(directory)));
+        let file = self.program(async move |kernel| {
+            let ino = kernel.make(directory, &name("data"), NewKind::File).await;
+            let file = kernel.open(ino, libc::O_WRONLY).await.unwrap();
+            if !is_missing {
+                kernel.sync(file).await.unwrap();
+            }
+            kernel.write(file, WriteAt::Offset(0), DATA.into()).await.unwrap();
+            kernel.close(file).await.unwrap();
+            [ino, directory].into_iter().for_each(|ino| kernel.reclaim(ino));
+            ino
+        });
+
+        self.run.world.pause(self.worker);
+        let size_and_mode = Some((DATA.len() as u64, 0o755));
+        assert!(self.is_lost(&Change { file, directory, name: name("data"), size_and_mode }));
+        self.run.world.resume(self.worker);
+        self.run.run_for(2 * SECOND);
+        file
+    }
+}
+
+fn rename(from_parent: InodeId, from: &str, to_parent: InodeId, to: &str) -> Call {
+    let (from_name, to_name, mode) = (name(from), name(to), RenameMode::Replace);
+    Call::Op(Op::Rename { from_parent, from_name, to_parent, to_name, mode })
+}
+
+#[test]
+fn a_damaged_result_is_not_published_until_it_is_removed() {
+    crate::with_seeds(6, |seed| {
+        let cleanup = [Cleanup::Tree, Cleanup::Files, Cleanup::OnAnotherMachine][seed as usize % 3];
+        let is_missing = seed % 2 == 1;
+        let scene = &mut Scene::new(seed);
+        let [jobs, done] = ["jobs", "done"].map(|text| scene.make_directory(ROOT, text));
+        let table = scene.make_directory(jobs, "table");
+        let part = scene.make_directory(table, "part");
+        let file = scene.lose_file(part, is_missing);
+
+        // Other jobs get at most one error, which does not help the damaged one.
+        let sibling = scene.make_directory(jobs, "sibling");
+        assert!(!scene.fails(Probe::Publish(sibling)));
+        assert!(scene.succeeds(rename(jobs, "sibling", jobs, "finished")));
+        assert_eq!([jobs; 2].map(|ino| scene.fails(Probe::Unrelated(ino))), [true, false]);
+
+        for _ in 0..3 {
+            scene.fails(Probe::SyncDirectory(table));
+            assert!(scene.fails(Probe::Publish(table)) && scene.fails(Probe::Publish(jobs)));
+            assert!(!scene.succeeds(rename(jobs, "table", done, "table")));
+            assert!(!scene.succeeds(create(done, "table", NewKind::Directory, 0)), "a copy");
+            assert!(!scene.succeeds(rename(table, "part", done, "part")));
+            if !is_missing {
+                assert!(!scene.succeeds(rename(part, "data", done, "old")));
+                assert!(
+                    scene.program(async move |it| it.open(file, libc::O_RDONLY).await.is_err())
+                );
+            }
+        }
+
+        let cleaner = if cleanup == Cleanup::OnAnotherMachine { scene.other } else { scene.worker };
+        for text in ["data", "old", "new"].into_iter().skip(is_missing.into()) {
+            scene.run.call_ok(cleaner, Call::Op(Op::Unlink { parent: part, name: name(text) }));
+        }
+        if cleanup != Cleanup::Files {
+            scene.run.call_ok(cleaner, Call::Op(Op::Rmdir { parent: table, name: name("part") }));
+        }
+        assert!(!scene.fails(Probe::Publish(table)) && !scene.fails(Probe::Publish(jobs)));
+        assert!(scene.succeeds(rename(jobs, "table", done, "table")));
     });
 }

@@ -4,9 +4,9 @@
 //! Linux's `errseq_t`, the inode's other open descriptors then get the error too. A program thus
 //! cannot consume the error of another that works elsewhere.
 //!
-//! Many programs never sync, so a loss also fails the next new entry in its own directory. That
-//! keeps a job from publishing an incomplete result.
+//! Many programs never sync; see `publication.rs` for those.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use dfs_client::Call;
@@ -20,15 +20,17 @@ use super::calls::{Calls, Continuation};
 use super::handles::Handles;
 use super::parents::{Parents, UNKNOWN};
 use super::pending_errors::PendingErrors;
-use crate::fs::ledger::{Entry, Link, Mark};
-use crate::fs::requests::{Handle, Reply, Request, Token};
+use super::publication::{Admission, Publication};
+use crate::fs::ledger::{Entry, Job, Link, Mark};
+use crate::fs::requests::{Context, Handle, Reply, Request, Token};
 
 /// A request whose reply shows where an inode is, or has to report a loss.
 #[derive(Clone, Copy, Debug)]
 enum Watched {
     Lookup(Entry),
-    Create(Entry),
-    Rename { from: Entry, to: Entry, mode: RenameMode },
+    Create(Entry, Job),
+    Remove(Entry),
+    Rename { from: Entry, to: Entry, mode: RenameMode, job: Job },
     Sync { ino: InodeId, handle: Option<Handle>, is_directory: bool },
 }
 
@@ -36,6 +38,9 @@ enum Watched {
 pub(crate) struct Losses {
     pub errors: PendingErrors,
     pub parents: Parents,
+    pub publication: Publication,
+    /// Returns the ID of a thread's Unix session, if the driver can see the thread.
+    pub session_of: Option<fn(u32) -> Option<u32>>,
     /// The inodes that have got new links, which the ledger may need.
     pub relinked: Vec<InodeId>,
     requests: IdMap<Token, Watched>,
@@ -44,12 +49,27 @@ pub(crate) struct Losses {
 impl Losses {
     /// Records the loss of a change to the inode's data, attributes or entries.
     pub fn record(&mut self, ino: InodeId, status: Status) {
-        self.errors.mark(Mark::Sync(ino), status);
-        self.record_in_directories(ino, status);
+        self.record_among(ino, status, |_| false);
     }
 
     /// Like [`Self::record`], for a file whose own fsync Linux will fail.
     pub fn record_in_directories(&mut self, ino: InodeId, status: Status) {
+        self.mark_directories(ino, status);
+        if status.errno() == libc::EIO {
+            self.publication.record(ino, |_| false, &self.parents, &mut self.errors);
+        }
+    }
+
+    /// Like [`Self::record`], for an inode whose creation may be lost with those of `others`.
+    pub fn record_among(&mut self, ino: InodeId, status: Status, others: impl Fn(InodeId) -> bool) {
+        self.errors.mark(Mark::Sync(ino), status);
+        self.mark_directories(ino, status);
+        if status.errno() == libc::EIO {
+            self.publication.record(ino, others, &self.parents, &mut self.errors);
+        }
+    }
+
+    fn mark_directories(&mut self, ino: InodeId, status: Status) {
         let mut directories = BTreeSet::new();
         if self.parents.is_directory(ino) {
             directories.insert(ino);
@@ -71,15 +91,60 @@ impl Losses {
         }
     }
 
-    /// Fails if the request must not start.
-    pub fn on_request(&mut self, token: Token, request: &Request) -> Result<(), Status> {
+    pub(super) fn on_request(
+        &mut self,
+        token: Token,
+        context: Context,
+        request: &Request,
+    ) -> Admission {
+        // This takes a system call, which most requests do not need.
+        let session_of = self.session_of;
+        let job =
+            LazyCell::new(|| Job::new(session_of.and_then(|of| of(context.pid)), context.uid));
+
+        self.watch(token, || *job, request);
+        self.publication.on_request(
+            token,
+            context.pid,
+            || *job,
+            request,
+            &self.parents,
+            &mut self.errors,
+        )
+    }
+
+    /// Continues after [`Admission::Check`].
+    pub(super) fn on_checked(
+        &mut self,
+        token: Token,
+        result: Result<dfs_client::Reply, Status>,
+    ) -> Admission {
+        match linked_inode(result) {
+            Ok(found) => {
+                self.publication.on_checked(token, found.is_some(), &self.parents, &mut self.errors)
+            }
+            Err(status) => Admission::Refuse(status),
+        }
+    }
+
+    fn watch(&mut self, token: Token, job: impl Fn() -> Job, request: &Request) {
+        if let Request::Write { ino, .. } = *request {
+            self.publication.on_written(ino);
+        }
+        // These need no open by this process.
+        if let Request::Write { ino, .. } | Request::SetAttributes { ino, .. } = *request
+            && self.parents.writer(ino) == Job::UNKNOWN
+        {
+            self.parents.set_writer(ino, job());
+        }
+
         let watched = match *request {
             Request::Lookup { parent, ref name } => Watched::Lookup(Entry::new(parent, name)),
             Request::Create { parent, ref name, .. }
             | Request::MakeNode { parent, ref name, .. }
             | Request::Link { parent, ref name, .. } => {
                 self.parents.on_directory_used(parent);
-                Watched::Create(Entry::new(parent, name))
+                Watched::Create(Entry::new(parent, name), job())
             }
             Request::Rename {
                 from_parent, ref from_name, to_parent, ref to_name, mode, ..
@@ -87,13 +152,16 @@ impl Losses {
                 self.parents.on_directory_used(from_parent);
                 self.parents.on_directory_used(to_parent);
                 let from = Entry::new(from_parent, from_name);
-                Watched::Rename { from, to: Entry::new(to_parent, to_name), mode }
+                Watched::Rename { from, to: Entry::new(to_parent, to_name), mode, job: job() }
             }
-            Request::Unlink { parent: ino, .. }
-            | Request::RemoveDirectory { parent: ino, .. }
-            | Request::OpenDirectory { ino } => {
-                self.parents.on_directory_used(ino);
-                return Ok(());
+            Request::Unlink { parent, ref name }
+            | Request::RemoveDirectory { parent, ref name } => {
+                self.parents.on_directory_used(parent);
+                Watched::Remove(Entry::new(parent, name))
+            }
+            Request::OpenDirectory { ino } => return self.parents.on_directory_used(ino),
+            Request::Open { ino, mode } if mode.write => {
+                return self.parents.set_writer(ino, job());
             }
             Request::Sync { ino, handle, directory } => {
                 Watched::Sync { ino, handle, is_directory: directory }
@@ -101,49 +169,46 @@ impl Losses {
             Request::Write { ino, handle, sync: true, .. } => {
                 Watched::Sync { ino, handle: Some(handle), is_directory: false }
             }
-            _ => return Ok(()),
+            _ => return,
         };
 
-        if let Some(status) = self.take_refusal(watched) {
-            tracing::warn!(?watched, "failing a create or rename once, because changes were lost");
-            return Err(status);
-        }
         self.requests.insert(token, watched);
-        Ok(())
     }
 
     /// Learns from a reply, or replaces it with the error that its request has to report.
     pub fn on_reply(&mut self, token: Token, reply: &mut Reply, handles: &Handles) {
-        let Some(watched) = self.requests.remove(&token) else { return };
+        let watched = self.requests.remove(&token);
+        if let Some(Watched::Sync { ino, handle, is_directory }) = watched
+            && let Some(status) = self.report(ino, handle, is_directory, handles)
+        {
+            *reply = Reply::Error(status);
+        }
+        self.publication.on_reply(token, reply, &self.parents, &mut self.errors);
 
+        let Some(watched) = watched else { return };
         match (watched, &*reply) {
-            (Watched::Sync { ino, handle, is_directory }, _) => {
-                if let Some(status) = self.report(ino, handle, is_directory, handles) {
-                    *reply = Reply::Error(status);
-                }
-            }
             (Watched::Lookup(entry), Reply::Entry(found)) => self.on_found(entry, found),
-            (Watched::Create(entry), Reply::Entry(found) | Reply::Created(_, found)) => {
+            (Watched::Create(entry, job), Reply::Entry(found) | Reply::Created(_, found)) => {
                 self.on_found(entry, found);
+                self.parents.set_writer(found.ino, job);
                 if found.kind == FileKind::Directory {
                     self.errors.exempt(found.ino, true);
                 } else if found.links > 1 {
                     self.carry_error(Link { ino: found.ino, entry, is_directory: false });
                 }
             }
-            (Watched::Rename { from, to, mode }, Reply::Done) => {
+            (Watched::Rename { from, to, mode, job }, Reply::Done) => {
                 let moved = self.parents.take(from);
                 if mode == RenameMode::Exchange
                     && let Some(exchanged) = self.parents.take(to)
                 {
-                    self.on_moved(exchanged, from);
+                    self.on_moved(exchanged, from, job);
                 }
                 if let Some(moved) = moved {
-                    self.on_moved(moved, to);
+                    self.on_moved(moved, to, job);
                 }
             }
-            // The request was in flight during the loss, so it is the one that reports it.
-            (_, Reply::Error(Status::SessionGone)) => _ = self.take_refusal(watched),
+            (Watched::Remove(entry), Reply::Done) => self.parents.on_removed(entry),
             _ => {}
         }
     }
@@ -153,6 +218,7 @@ impl Losses {
         if is_new {
             self.relinked.push(found.ino);
         }
+        self.publication.on_found(entry, found, &self.parents, &mut self.errors);
     }
 
     /// Continues a directory fsync after its flush of the whole mount.
@@ -172,12 +238,10 @@ impl Losses {
         directory: InodeId,
         result: Result<dfs_client::Reply, Status>,
     ) {
-        let parent = match result {
-            Ok(dfs_client::Reply::Query(
-                QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)),
-            )) if found.links > 0 => found.parent,
+        let parent = match linked_inode(result) {
+            Ok(Some(found)) => found.parent,
             // It was removed, or its creation was lost, which has marked its parent.
-            Ok(_) | Err(Status::NotFound | Status::Stale) => ROOT,
+            Ok(None) => ROOT,
             Err(status) => return calls.reply(token, Reply::Error(status)),
         };
 
@@ -216,9 +280,10 @@ impl Losses {
         }
     }
 
-    fn on_moved(&mut self, old: Link, entry: Entry) {
+    fn on_moved(&mut self, old: Link, entry: Entry, job: Job) {
         let link = Link { entry, ..old };
         self.parents.insert(link);
+        self.parents.set_writer(link.ino, job);
         self.relinked.push(link.ino);
         if entry.directory != old.entry.directory {
             self.carry_error(link);
@@ -230,23 +295,6 @@ impl Losses {
         if let Some(status) = self.errors.sync_error(link.ino, link.is_directory) {
             self.mark_upward(link.entry.directory, status);
         }
-    }
-
-    fn take_refusal(&mut self, request: Watched) -> Option<Status> {
-        let affected = match request {
-            Watched::Create(entry) => [Some(entry.directory), None, None],
-            // Renaming a directory publishes its files too.
-            Watched::Rename { from, to, .. } => {
-                [Some(from.directory), Some(to.directory), self.parents.inode_at(from)]
-            }
-            Watched::Lookup(_) | Watched::Sync { .. } => return None,
-        };
-
-        let mut refusal = None;
-        for directory in affected.into_iter().flatten() {
-            refusal = refusal.or(self.errors.take(Mark::NewEntry(directory)));
-        }
-        refusal
     }
 
     /// Takes the error for an fsync.
@@ -271,5 +319,16 @@ impl Losses {
 
         let own_error = handle.and_then(|handle| self.errors.take_handle(handle));
         error.or(own_error)
+    }
+}
+
+/// The attributes that an inspection has found, unless the inode has no name.
+fn linked_inode(result: Result<dfs_client::Reply, Status>) -> Result<Option<Attributes>, Status> {
+    match result {
+        Ok(dfs_client::Reply::Query(
+            QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)),
+        )) if found.links > 0 => Ok(Some(found)),
+        Ok(_) | Err(Status::NotFound | Status::Stale) => Ok(None),
+        Err(status) => Err(status),
     }
 }

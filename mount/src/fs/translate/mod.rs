@@ -10,6 +10,7 @@
 mod appends;
 mod calls;
 mod create_race;
+mod damage;
 pub mod handles;
 mod inheritance;
 mod locks;
@@ -19,6 +20,7 @@ mod owner_only;
 mod parents;
 mod partial_writes;
 mod pending_errors;
+mod publication;
 mod quotas;
 mod ranges;
 mod read_only;
@@ -49,12 +51,13 @@ use crate::fs::requests::{
     Context, DOT_ENTRIES, Handle, Listing, Reply, Request, Token, WriteKind,
 };
 use appends::{Append, Appends};
-use calls::{CallId, Calls, Continuation, PendingCreate};
+use calls::{CallId, Calls, Continuation, Deferred, PendingCreate};
 use handles::Batch;
 use locks::HandleLocks;
 use losses::Losses;
 use opens::{CreateOrigin, Opens, create_op};
 use partial_writes::PartialWrites;
+use publication::Admission;
 use replies::{
     ReplyKind, USAGE_XATTR, attributes_of, linked_attributes, stale_to_not_found, to_reply,
 };
@@ -142,9 +145,19 @@ impl Translator {
     pub fn on_request(&mut self, token: u64, context: Context, request: Request) {
         let token = Token(token);
         self.opens.on_request(context.pid, &request);
-        match self.losses.on_request(token, &request) {
-            Ok(()) => self.start_when_seen(token, context, request),
-            Err(status) => self.calls.reply(token, Reply::Error(status)),
+        let admission = self.losses.on_request(token, context, &request);
+        self.admit(token, context, request, admission);
+    }
+
+    fn admit(&mut self, token: Token, context: Context, request: Request, admission: Admission) {
+        match admission {
+            Admission::Start => self.start_when_seen(token, context, request),
+            Admission::Refuse(status) => self.calls.reply(token, Reply::Error(status)),
+            Admission::Check(ino) => {
+                let check =
+                    Continuation::CheckDamage(Deferred { token, context, request, ino }.into());
+                self.calls.call(check, Call::Query(Query::Attributes { ino }));
+            }
         }
     }
 
@@ -182,8 +195,31 @@ impl Translator {
                 }
                 self.send_result(token, ReplyKind::Attributes, result)
             }
+            Continuation::CheckDamage(deferred) => {
+                let Deferred { token, context, request, .. } = *deferred;
+                let admission = self.losses.on_checked(token, result);
+                self.admit(token, context, request, admission)
+            }
+            Continuation::CheckEmptied { token, directory } => {
+                if let Ok(dfs_client::Reply::Query(QueryReply::Directory { entries, .. })) = result
+                    && entries.is_empty()
+                {
+                    self.losses.publication.on_emptied(directory, &mut self.losses.errors);
+                }
+                calls.reply(token, Reply::Done)
+            }
             Continuation::EntryOpReply { token, kind } => {
-                self.send_result(token, kind, result.map_err(stale_to_not_found))
+                match self.losses.publication.cleaned_directory(token) {
+                    Some(directory) if result.is_ok() => {
+                        let query =
+                            Query::ReadDirectory { ino: directory, after: Cookie(0), limit: 1 };
+                        calls.call(
+                            Continuation::CheckEmptied { token, directory },
+                            Call::Query(query),
+                        );
+                    }
+                    _ => self.send_result(token, kind, result.map_err(stale_to_not_found)),
+                }
             }
             Continuation::FindParent { token } => match result.and_then(linked_attributes) {
                 Ok(directory) => calls.query(
@@ -341,7 +377,7 @@ impl Translator {
         is_writable: impl Fn(Handle) -> bool,
     ) {
         for &ino in files.union(others) {
-            self.losses.record(ino, Status::SessionGone);
+            self.losses.record_among(ino, Status::SessionGone, |ino| others.contains(&ino));
         }
         for (handle, _) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
             self.locks.fence(handle, is_writable(handle));
@@ -377,10 +413,11 @@ impl Translator {
         self.losses.errors.at_root()
     }
 
-    /// The directory whose parent this call asks for, if it does so for a report of losses.
-    pub(crate) fn traced_directory(&self, id: u64) -> Option<InodeId> {
+    /// The inode that this call asks about, if it does so for a report of losses.
+    pub(crate) fn traced_inode(&self, id: u64) -> Option<InodeId> {
         match self.calls.continuation(CallId(id))? {
             Continuation::TraceLoss { directory, .. } => Some(*directory),
+            Continuation::CheckDamage(deferred) => Some(deferred.ino),
             _ => None,
         }
     }
@@ -395,6 +432,7 @@ impl Translator {
 
     /// Starts a writeback of mapped pages that writes only the modified ranges.
     pub(crate) fn write_back(&mut self, token: Token, handle: Handle, writeback: Writeback) {
+        self.losses.publication.on_written(writeback.ino);
         match self.check_handle(handle, writeback.ino) {
             Ok(()) => self.parts.begin(&mut self.calls, token, writeback),
             Err(status) => self.calls.reply(token, Reply::Error(status)),
@@ -522,6 +560,7 @@ impl Translator {
     pub fn check_invariants(&self) {
         self.opens.handles.check_invariants();
         self.losses.parents.check_invariants();
+        self.losses.publication.damage.check_invariants();
     }
 
     /// Takes or promotes a snapshot for an ordinary `mkdir` or `rename`; see `subtrees`.

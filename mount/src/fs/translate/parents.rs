@@ -1,25 +1,28 @@
 //! Remembers the directories in which the kernel has found each inode, so that a loss can be
 //! reported there. The cluster cannot be asked: it does not know a file whose creation was lost.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::internal::IdMap;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 
-use crate::fs::ledger::{Entry, Link};
+use crate::fs::ledger::{Entry, Job, Link};
 
 /// Maximum number of remembered hard links per file.
 const KNOWN_LINKS_MAX: usize = 256;
 /// Stands for the directories of all further links.
 pub(super) const UNKNOWN: InodeId = InodeId(0);
 
-/// The links of the inodes that the kernel holds, or that have buffered changes. A removed link
-/// stays, because its removal may be lost.
+/// The links of the inodes that the kernel holds or that have buffered changes, and of the
+/// directories above them. A removed link stays, because its removal may be lost.
 #[derive(Debug, Default)]
 pub(crate) struct Parents {
-    links: BTreeSet<Link>,
-    /// The newest link of each entry. A rename request does not name its inodes.
+    /// Each with the job that has last created, moved or opened its inode for writing.
+    links: BTreeMap<Link, Job>,
+    /// The current link of each entry. A rename request does not name its inodes.
     by_entry: IdMap<Entry, InodeId>,
+    /// The number of links in each directory.
+    children: IdMap<InodeId, usize>,
     /// Inodes that the kernel has forgotten, but whose links were still needed.
     forgotten: BTreeSet<InodeId>,
     /// The size of `forgotten` at which it is checked again.
@@ -28,9 +31,8 @@ pub(crate) struct Parents {
 
 impl Parents {
     pub fn links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
-        let entry = Entry { directory: UNKNOWN, name_hash: 0 };
-        let first = Link { ino, entry, is_directory: false };
-        self.links.range(first..).copied().take_while(move |link| link.ino == ino)
+        let later = self.links.range(first_link(ino)..).map(|(link, _)| *link);
+        later.take_while(move |link| link.ino == ino)
     }
 
     pub fn inode_at(&self, entry: Entry) -> Option<InodeId> {
@@ -41,8 +43,7 @@ impl Parents {
     pub fn may_be_below(&self, ino: InodeId, directory: InodeId) -> bool {
         let (mut unvisited, mut visited) = (vec![ino], BTreeSet::from([ROOT]));
         while let Some(next) = unvisited.pop() {
-            let is_traced = self.links_of(next).any(|link| link.entry.name_hash != 0);
-            if next == directory || !is_traced {
+            if next == directory || self.named_link(next).is_none() {
                 return true;
             }
             let parents = self.links_of(next).map(|link| link.entry.directory);
@@ -51,12 +52,39 @@ impl Parents {
         false
     }
 
+    /// A link of the inode, unless it is only [presumed](Self::on_directory_used).
+    pub fn named_link(&self, ino: InodeId) -> Option<Link> {
+        self.links_of(ino).find(|link| link.entry.name_hash != 0)
+    }
+
+    /// The link, followed by those above it.
+    pub fn path_from(&self, first: Link) -> impl Iterator<Item = Link> {
+        // Outdated links can form a cycle.
+        let mut visited = BTreeSet::new();
+        std::iter::successors(Some(first), |link| self.named_link(link.entry.directory))
+            .take_while(move |link| visited.insert(link.ino))
+    }
+
+    pub fn writer(&self, ino: InodeId) -> Job {
+        let first = self.links.range(first_link(ino)..).next();
+        first.filter(|(link, _)| link.ino == ino).map_or(Job::UNKNOWN, |(_, job)| *job)
+    }
+
+    pub fn set_writer(&mut self, ino: InodeId, job: Job) {
+        let later = self.links.range_mut(first_link(ino)..);
+        later.take_while(|(link, _)| link.ino == ino).for_each(|(_, writer)| *writer = job);
+    }
+
+    pub fn on_removed(&mut self, entry: Entry) {
+        self.by_entry.remove(&entry);
+    }
+
     pub fn is_directory(&self, ino: InodeId) -> bool {
         ino == ROOT || self.links_of(ino).any(|link| link.is_directory)
     }
 
     pub fn directories(&self) -> impl Iterator<Item = InodeId> {
-        self.links.iter().filter(|link| link.is_directory).map(|link| link.ino)
+        self.links.keys().filter(|link| link.is_directory).map(|link| link.ino)
     }
 
     /// Records the result of a lookup, listing or creation. Returns whether the link is new.
@@ -66,14 +94,18 @@ impl Parents {
             return false;
         }
 
+        let writer = self.writer(ino);
         let is_directory = found.kind == FileKind::Directory;
         if is_directory || found.links <= 1 {
             self.remove_inode(ino);
         } else if self.links_of(ino).count() >= KNOWN_LINKS_MAX {
             let entry = Entry { directory: UNKNOWN, name_hash: 0 };
-            return self.links.insert(Link { ino, entry, is_directory });
+            return self.add(Link { ino, entry, is_directory });
         }
         self.insert(Link { ino, entry, is_directory });
+        if writer != Job::UNKNOWN {
+            self.set_writer(ino, writer);
+        }
         true
     }
 
@@ -82,12 +114,12 @@ impl Parents {
     pub fn on_directory_used(&mut self, ino: InodeId) {
         if !self.is_directory(ino) {
             let entry = Entry { directory: ROOT, name_hash: 0 };
-            self.links.insert(Link { ino, entry, is_directory: true });
+            self.add(Link { ino, entry, is_directory: true });
         }
     }
 
     pub fn insert(&mut self, link: Link) {
-        self.links.insert(link);
+        self.add(link);
         self.by_entry.insert(link.entry, link.ino);
     }
 
@@ -95,41 +127,75 @@ impl Parents {
     pub fn take(&mut self, entry: Entry) -> Option<Link> {
         let ino = self.by_entry.remove(&entry)?;
         let link = self.links_of(ino).find(|link| link.entry == entry)?;
-        self.links.take(&link)
+        self.remove(link);
+        Some(link)
     }
 
     /// Drops the links of an inode that the kernel has forgotten, once they are not needed.
     pub fn forget(&mut self, ino: InodeId, is_needed: impl Fn(InodeId) -> bool) {
-        if !is_needed(ino) {
-            return self.remove_inode(ino);
+        if is_needed(ino) || self.children.contains_key(&ino) {
+            self.forgotten.insert(ino);
+        } else {
+            return self.discard(ino, &is_needed);
         }
 
-        self.forgotten.insert(ino);
         if self.forgotten.len() >= self.prune_at {
-            let unneeded = self.forgotten.iter().copied().filter(|ino| !is_needed(*ino));
-            for ino in Vec::from_iter(unneeded) {
-                self.forgotten.remove(&ino);
-                self.remove_inode(ino);
+            for ino in self.forgotten.clone() {
+                self.discard(ino, &is_needed);
             }
             self.prune_at = 2 * self.forgotten.len();
         }
     }
 
+    /// Drops an unneeded inode, and the forgotten directories that were kept only for it.
+    fn discard(&mut self, ino: InodeId, is_needed: impl Fn(InodeId) -> bool) {
+        let mut next = Some(ino);
+        while let Some(ino) = next.filter(|it| !is_needed(*it) && !self.children.contains_key(it)) {
+            next = self
+                .links_of(ino)
+                .map(|it| it.entry.directory)
+                .find(|it| self.forgotten.contains(it));
+            self.forgotten.remove(&ino);
+            self.remove_inode(ino);
+        }
+    }
+
     pub fn check_invariants(&self) {
+        assert_eq!(self.children.values().sum::<usize>(), self.links.len());
         for (entry, ino) in &*self.by_entry {
             assert!(self.links_of(*ino).any(|link| link.entry == *entry), "{ino} lacks {entry:?}");
+        }
+    }
+
+    fn add(&mut self, link: Link) -> bool {
+        let is_new = self.links.insert(link, self.writer(link.ino)).is_none();
+        *self.children.entry(link.entry.directory).or_default() += usize::from(is_new);
+        is_new
+    }
+
+    fn remove(&mut self, link: Link) {
+        self.links.remove(&link);
+        let count = self.children.get_mut(&link.entry.directory).expect("the link was counted");
+        *count -= 1;
+        if *count == 0 {
+            self.children.remove(&link.entry.directory);
         }
     }
 
     fn remove_inode(&mut self, ino: InodeId) {
         loop {
             let Some(link) = self.links_of(ino).next() else { return };
-            self.links.remove(&link);
+            self.remove(link);
             if self.by_entry.get(&link.entry) == Some(&ino) {
                 self.by_entry.remove(&link.entry);
             }
         }
     }
+}
+
+/// A lower bound for the inode's links.
+fn first_link(ino: InodeId) -> Link {
+    Link { ino, entry: Entry { directory: UNKNOWN, name_hash: 0 }, is_directory: false }
 }
 
 #[cfg(test)]

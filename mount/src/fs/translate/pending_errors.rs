@@ -13,7 +13,7 @@ use crate::fs::requests::Handle;
 /// Maximum number of marks. Many are never taken, because nobody syncs their file again.
 const MARKS_MAX: usize = 1 << 17;
 /// The cause of a loss whose own was not kept.
-const SOME_LOSS: Status = Status::SessionGone;
+pub(super) const SOME_LOSS: Status = Status::SessionGone;
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingErrors {
@@ -85,6 +85,10 @@ impl PendingErrors {
 
     pub fn has_handle(&self, handle: Handle) -> bool {
         self.handles.contains_key(&handle)
+    }
+
+    pub fn has(&self, mark: Mark) -> bool {
+        self.marks.contains_key(&mark)
     }
 
     pub fn take(&mut self, mark: Mark) -> Option<Status> {

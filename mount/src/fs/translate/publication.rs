@@ -1,0 +1,467 @@
+//! Keeps a job that never syncs from publishing a result that has lost changes.
+//!
+//! A result is published by moving it, or by putting a marker file beside or above it. While a file
+//! is [damaged](super::damage):
+//!
+//! - Nobody can rename or link it, or a directory above it. A job that has tried cannot copy it
+//!   instead: it can neither create the target nor open damaged files for reading.
+//! - The job that changed it gets no new file in those directories, except in the root if the
+//!   damage is deeper. Any other job may be a later step or unrelated, so one such call fails.
+//!
+//! The damage ends when the file is removed, replaced, emptied, or written and synced. A file whose
+//! creation was lost cannot be removed, so emptying its directory counts too. So does its job's
+//! lookup after a refusal, which is all that the mount sees of `rm -f`. Other mounts' removals are
+//! noticed by checking the path to a damaged file before each refusal.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use dfs_proto::internal::IdMap;
+use dfs_proto::status::Status;
+use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
+use dfs_proto::wire::namespace::{NewKind, RenameMode};
+
+use super::damage::Damage;
+use super::parents::Parents;
+use super::pending_errors::{PendingErrors, SOME_LOSS};
+use crate::fs::ledger::{DamagedLink, Entry, Job, Link, Mark};
+use crate::fs::requests::{Reply, Request, Token};
+
+/// Maximum number of remembered refusals. A copy follows its refused rename at once.
+const REFUSED_MOVES_MAX: usize = 1024;
+
+/// What a request could do to a damaged result.
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    Create {
+        entry: Entry,
+        kind: Creation,
+    },
+    Link {
+        ino: InodeId,
+        to: Entry,
+    },
+    Rename {
+        from: Entry,
+        to: Entry,
+        mode: RenameMode,
+    },
+    Read(InodeId),
+    Lookup {
+        entry: Entry,
+        thread: u32,
+    },
+    Remove(Entry),
+    /// Makes the file's content what its program wants it to be.
+    Rewrite(InodeId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Creation {
+    Directory,
+    NewFile,
+    /// Without `O_TRUNC` or `O_EXCL`, the program may expect what it has written before.
+    ContinuedFile,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    action: Action,
+    job: Job,
+    /// The path to a damaged file, as far as it has been checked.
+    path: Vec<DamagedLink>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct RefusedMove {
+    job: Job,
+    source: DamagedLink,
+    to: Entry,
+}
+
+#[derive(Debug)]
+pub(super) enum Admission {
+    Start,
+    Refuse(Status),
+    /// Find out whether this inode exists, and call [`Publication::on_checked`].
+    Check(InodeId),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Publication {
+    pub damage: Damage,
+    attempts: IdMap<Token, Attempt>,
+    refused_moves: VecDeque<RefusedMove>,
+    /// The jobs that have been refused since the last loss. Each has the lost entries that it has
+    /// then found missing, with the first thread that looked.
+    refused_jobs: BTreeMap<Job, BTreeMap<Entry, u32>>,
+    /// The damaged files that have been written since.
+    rewritten: BTreeSet<InodeId>,
+}
+
+impl Publication {
+    /// Records a damaged inode. `may_be_missing` tells whether an inode's creation may be lost.
+    pub(super) fn record(
+        &mut self,
+        ino: InodeId,
+        may_be_missing: impl Fn(InodeId) -> bool,
+        parents: &Parents,
+        errors: &mut PendingErrors,
+    ) {
+        self.rewritten.remove(&ino);
+        self.refused_jobs.clear();
+        for link in parents.links_of(ino).filter(|it| parents.inode_at(it.entry) == Some(ino)) {
+            self.add_path(link, parents.writer(ino), &may_be_missing, parents, errors);
+        }
+    }
+
+    /// Follows a damaged inode to the entry in which the kernel has found it.
+    pub(super) fn on_found(
+        &mut self,
+        entry: Entry,
+        found: &Attributes,
+        parents: &Parents,
+        errors: &mut PendingErrors,
+    ) {
+        if self.damage.is_empty() {
+            return;
+        }
+
+        let (ino, is_directory) = (found.ino, found.kind == FileKind::Directory);
+        let known = Vec::from_iter(self.damage.links_of(ino));
+        let jobs = known.iter().map(|link| link.job).chain(self.damage.jobs(ino));
+        for job in BTreeSet::from_iter(jobs) {
+            if !known.iter().any(|link| (link.entry, link.job) == (entry, job)) {
+                self.add_path(Link { ino, entry, is_directory }, job, |_| false, parents, errors);
+            }
+        }
+
+        for link in known {
+            if link.entry == entry {
+                self.damage.insert(DamagedLink { is_committed: true, ..link });
+            } else if is_directory || found.links <= 1 {
+                self.damage.remove(link);
+            }
+        }
+    }
+
+    pub(super) fn on_written(&mut self, ino: InodeId) {
+        if self.damage.contains(ino) {
+            self.rewritten.insert(ino);
+        }
+    }
+
+    pub(super) fn on_request(
+        &mut self,
+        token: Token,
+        thread: u32,
+        job: impl FnOnce() -> Job,
+        request: &Request,
+        parents: &Parents,
+        errors: &mut PendingErrors,
+    ) -> Admission {
+        let Some(action) = self.action_of(request, thread) else { return Admission::Start };
+        let job = job();
+        self.repair_missed(action, job, thread, errors);
+
+        self.attempts.insert(token, Attempt { action, job, path: Vec::new() });
+        if errors.has_ever_lost() { self.admit(token, parents, errors) } else { Admission::Start }
+    }
+
+    /// Continues after [`Admission::Check`].
+    pub(super) fn on_checked(
+        &mut self,
+        token: Token,
+        exists: bool,
+        parents: &Parents,
+        errors: &mut PendingErrors,
+    ) -> Admission {
+        let path = &mut self.attempts.get_mut(&token).expect("it is in progress").path;
+        let link = *path.last().expect("a link was checked");
+        if self.damage.get(link.entry, link.job) != Some(link) {
+            return self.admit(token, parents, errors);
+        }
+
+        let next = self.damage.of_job(link.ino, link.job).next();
+        match next {
+            _ if !exists && link.is_committed => self.repair(vec![link], errors),
+            // Outdated links can form a cycle.
+            Some(next) if exists && !path.contains(&next) => {
+                path.push(next);
+                return Admission::Check(next.ino);
+            }
+            // The directory lacks nothing, but the lost change is still reported once.
+            None if exists && link.is_directory => _ = self.damage.remove(link),
+            _ => return self.decide(token, parents, errors),
+        }
+        self.admit(token, parents, errors)
+    }
+
+    /// The directory from which this request removes an entry, if it has other damage.
+    pub(super) fn cleaned_directory(&self, token: Token) -> Option<InodeId> {
+        let Action::Remove(entry) = self.attempts.get(&token)?.action else { return None };
+        self.damage.below(entry.directory).any(|it| it.entry != entry).then_some(entry.directory)
+    }
+
+    pub(super) fn on_emptied(&mut self, directory: InodeId, errors: &mut PendingErrors) {
+        self.repair(self.damage.below(directory).collect(), errors);
+    }
+
+    pub(super) fn on_reply(
+        &mut self,
+        token: Token,
+        reply: &Reply,
+        parents: &Parents,
+        errors: &mut PendingErrors,
+    ) {
+        // The request may have been in flight during the loss, and is then the one to report it.
+        if let Reply::Error(Status::SessionGone | Status::RightLost | Status::Damaged) = reply
+            && self.attempts.contains_key(&token)
+        {
+            self.decide(token, parents, errors);
+        }
+        let Some(Attempt { action, job, .. }) = self.attempts.remove(&token) else { return };
+        if self.damage.is_empty() {
+            return;
+        }
+
+        let mut repaired = Vec::new();
+        match (action, reply) {
+            (_, Reply::Error(_)) | (Action::Rename { mode: RenameMode::Exchange, .. }, _) => {}
+            (Action::Create { entry, kind }, Reply::Entry(new) | Reply::Created(_, new)) => {
+                for link in Vec::from_iter(self.damage.at(entry)) {
+                    // A job that has noticed nothing recreates what is missing, as `mkdir -p` does.
+                    let is_continued = kind != Creation::NewFile && link.job == job;
+                    if is_continued && !link.is_committed {
+                        self.damage.pass_on(link, new.ino);
+                    } else if link.ino != new.ino {
+                        repaired.push(link);
+                    }
+                }
+            }
+            (Action::Link { to, .. } | Action::Rename { to, .. } | Action::Remove(to), _) => {
+                repaired.extend(self.damage.at(to))
+            }
+            (Action::Lookup { entry, thread }, Reply::Absent) => {
+                if let Some(missed) = self.refused_jobs.get_mut(&job) {
+                    missed.entry(entry).or_insert(thread);
+                }
+            }
+            (Action::Rewrite(ino), _) => {
+                repaired.extend(self.damage.links_of(ino));
+                repaired.extend(parents.links_of(ino).flat_map(|link| self.damage.at(link.entry)));
+            }
+            _ => {}
+        }
+        self.repair(repaired, errors);
+    }
+
+    fn action_of(&self, request: &Request, thread: u32) -> Option<Action> {
+        Some(match *request {
+            Request::Create { parent, ref name, mode, .. } => {
+                let is_new = mode.truncate || mode.exclusive;
+                let kind = if is_new { Creation::NewFile } else { Creation::ContinuedFile };
+                Action::Create { entry: Entry::new(parent, name), kind }
+            }
+            Request::MakeNode { parent, ref name, ref kind, .. } => {
+                let is_directory = matches!(kind, NewKind::Directory);
+                let kind = if is_directory { Creation::Directory } else { Creation::NewFile };
+                Action::Create { entry: Entry::new(parent, name), kind }
+            }
+            Request::Link { ino, parent, ref name } => {
+                Action::Link { ino, to: Entry::new(parent, name) }
+            }
+            Request::Rename {
+                from_parent, ref from_name, to_parent, ref to_name, mode, ..
+            } => {
+                let from = Entry::new(from_parent, from_name);
+                Action::Rename { from, to: Entry::new(to_parent, to_name), mode }
+            }
+            _ if self.damage.is_empty() => return None,
+            Request::Lookup { parent, ref name } => {
+                let entry = self.damage.at(Entry::new(parent, name)).next()?.entry;
+                Action::Lookup { entry, thread }
+            }
+            Request::Open { ino, mode } if mode.truncate => Action::Rewrite(ino),
+            Request::Open { ino, mode } if !mode.write => Action::Read(ino),
+            Request::Unlink { parent, ref name }
+            | Request::RemoveDirectory { parent, ref name } => {
+                Action::Remove(Entry::new(parent, name))
+            }
+            Request::SetAttributes { ino, ref set } | Request::Truncate { ino, ref set, .. }
+                if set.size == Some(0) =>
+            {
+                Action::Rewrite(ino)
+            }
+            Request::Sync { ino, .. } if self.rewritten.contains(&ino) => Action::Rewrite(ino),
+            _ => return None,
+        })
+    }
+
+    /// Starts to check the damage that would fail the request.
+    fn admit(&mut self, token: Token, parents: &Parents, errors: &mut PendingErrors) -> Admission {
+        let Attempt { action, job, .. } = self.attempts[&token];
+        let witness = self.obstacle(action, job, parents).or_else(|| {
+            let directories = self.affected_directories(action, parents).into_iter();
+            let mut marked = directories.filter(|it| errors.has(Mark::NewEntry(*it)));
+            marked.find_map(|directory| self.damage.below(directory).next())
+        });
+
+        let Some(link) = witness else { return self.decide(token, parents, errors) };
+        self.attempts.insert(token, Attempt { action, job, path: vec![link] });
+        Admission::Check(link.ino)
+    }
+
+    fn decide(&mut self, token: Token, parents: &Parents, errors: &mut PendingErrors) -> Admission {
+        let Attempt { action, job, .. } = self.attempts[&token];
+        let obstacle = self.obstacle(action, job, parents);
+        let mut refusal = None;
+        for directory in self.affected_directories(action, parents) {
+            refusal = refusal.or(errors.take(Mark::NewEntry(directory)));
+        }
+        let Some(status) = refusal.or(obstacle.and(Some(SOME_LOSS))) else {
+            return Admission::Start;
+        };
+
+        // Retries must not flood the log.
+        if refusal.is_some() {
+            tracing::warn!(
+                ?action,
+                "failing a create or rename, because changes were lost; remove the damaged output"
+            );
+        }
+        tracing::debug!(?action, ?job, ?obstacle, "refusing to publish lost changes");
+        if let (Action::Link { to, .. } | Action::Rename { to, .. }, Some(source)) =
+            (action, obstacle)
+        {
+            self.remember(RefusedMove { job, source, to });
+        }
+        if obstacle.is_some_and(|link| link.job == job) {
+            self.refused_jobs.entry(job).or_default();
+        }
+        self.attempts.remove(&token);
+        Admission::Refuse(status)
+    }
+
+    fn remember(&mut self, refused: RefusedMove) {
+        self.refused_moves.retain(|other| *other != refused);
+        self.refused_moves.push_front(refused);
+        self.refused_moves.truncate(REFUSED_MOVES_MAX);
+    }
+
+    /// The damage that fails the request however often it is repeated.
+    fn obstacle(&self, action: Action, job: Job, parents: &Parents) -> Option<DamagedLink> {
+        let link_of = |ino| self.damage.links_of(ino).next();
+        let link_at = |entry| match parents.inode_at(entry) {
+            Some(ino) => link_of(ino),
+            None => self.damage.at(entry).next(),
+        };
+        let refused = self.refused_moves.iter().filter(|it| it.job == job);
+        let mut refused = refused
+            .filter_map(|it| Some((it.to, self.damage.get(it.source.entry, it.source.job)?)));
+
+        let moved = match action {
+            Action::Create { entry, .. } => refused.find(|it| it.0 == entry).map(|it| it.1),
+            Action::Link { ino, .. } => link_of(ino),
+            Action::Rename { from, to, mode: RenameMode::Exchange } => {
+                link_at(from).or(link_at(to))
+            }
+            Action::Rename { from, .. } => link_at(from),
+            Action::Read(ino) => link_of(ino).filter(|_| refused.next().is_some()),
+            Action::Lookup { .. } | Action::Remove(_) | Action::Rewrite(_) => None,
+        };
+        if moved.is_some() || names_directory(action, parents) || self.replaces_damage(action) {
+            return moved;
+        }
+
+        let directories = self.affected_directories(action, parents).into_iter();
+        let mut links = directories.flat_map(|directory| self.damage.of_job(directory, job));
+        links.find(|link| link.entry.directory != ROOT || self.damage.is_leaf(*link))
+    }
+
+    fn replaces_damage(&self, action: Action) -> bool {
+        match action {
+            Action::Rename { mode: RenameMode::Exchange, .. } => false,
+            Action::Create { entry: to, .. }
+            | Action::Link { to, .. }
+            | Action::Rename { to, .. } => self.damage.at(to).next().is_some(),
+            _ => false,
+        }
+    }
+
+    /// The directories whose losses the request could publish.
+    fn affected_directories(&self, action: Action, parents: &Parents) -> Vec<InodeId> {
+        let (mut directories, moved) = match action {
+            Action::Create { entry, kind: Creation::ContinuedFile } => {
+                (vec![entry.directory], None)
+            }
+            _ if self.replaces_damage(action) => return Vec::new(),
+            Action::Create { entry: to, .. } | Action::Link { to, .. } => {
+                (vec![to.directory], None)
+            }
+            Action::Rename { from, to, .. } => {
+                (vec![from.directory, to.directory], parents.inode_at(from))
+            }
+            _ => return Vec::new(),
+        };
+
+        // Other jobs keep their own directories beside a damaged one.
+        if names_directory(action, parents) {
+            directories.retain(|directory| {
+                let mut links = self.damage.below(*directory).peekable();
+                links.peek().is_none() || links.any(|link| self.damage.is_leaf(link))
+            });
+        }
+        directories.extend(moved);
+        directories
+    }
+
+    /// Adds the link, and those above it as far as this mount knows them.
+    fn add_path(
+        &mut self,
+        first: Link,
+        job: Job,
+        may_be_missing: impl Fn(InodeId) -> bool,
+        parents: &Parents,
+        errors: &mut PendingErrors,
+    ) {
+        for Link { ino, entry, is_directory } in parents.path_from(first) {
+            let is_committed = !may_be_missing(ino);
+            self.damage.insert(DamagedLink { ino, entry, job, is_directory, is_committed });
+            if entry.directory != ROOT {
+                errors.mark(Mark::NewEntry(entry.directory), SOME_LOSS);
+            }
+        }
+    }
+
+    /// Takes the entries that the job has found missing for removed, once it creates something.
+    fn repair_missed(&mut self, action: Action, job: Job, thread: u32, errors: &mut PendingErrors) {
+        let Action::Create { entry: created, .. } = action else { return };
+        let Some(missed) = self.refused_jobs.get_mut(&job).map(std::mem::take) else { return };
+
+        // Linux also looks up the name that it is about to create.
+        let removed = missed.into_iter().filter(|lookup| *lookup != (created, thread));
+        self.repair(removed.filter_map(|(entry, _)| self.damage.get(entry, job)).collect(), errors);
+    }
+
+    fn repair(&mut self, links: Vec<DamagedLink>, errors: &mut PendingErrors) {
+        for link in links {
+            tracing::debug!(?link, "a damaged entry has been removed or replaced");
+            self.rewritten.remove(&link.ino);
+            for directory in self.damage.remove(link) {
+                errors.take(Mark::NewEntry(directory));
+                self.rewritten.retain(|ino| self.damage.contains(*ino));
+            }
+        }
+    }
+}
+
+/// Whether the action gives a name to a directory, which is no marker.
+fn names_directory(action: Action, parents: &Parents) -> bool {
+    match action {
+        Action::Create { kind, .. } => kind == Creation::Directory,
+        Action::Rename { from, .. } => {
+            parents.inode_at(from).is_some_and(|it| parents.is_directory(it))
+        }
+        _ => false,
+    }
+}
