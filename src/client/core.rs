@@ -827,6 +827,17 @@ pub fn inspect_attributes(
     core.pump();
 }
 
+/// Like [`Call::Flush`], but only for the calls that have returned. Those in progress may be
+/// waiting for another session.
+pub fn flush_buffers(core: &mut Core, now: Time, token: u64) {
+    if core.cluster.io.is_terminated() {
+        return core.submit(now, token, Call::Flush);
+    }
+    core.set_time(now);
+    core.calls.flush_buffers(&mut core.cluster, Token(token));
+    core.pump();
+}
+
 /// Submits a write within one slot that changes only the bytes in which it differs from `twin`.
 /// See `calls/write/page_merges.rs` for its errors.
 pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: Bytes) {

@@ -44,6 +44,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrName};
+use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{OpReply, Query};
 
@@ -235,6 +236,30 @@ impl Calls {
         token: Token,
         file: Option<InodeId>,
     ) {
+        let changes = self.data.table.changes(file);
+        self.flush_with(cluster, id, token, file, changes);
+    }
+
+    /// See [`crate::core::flush_buffers`].
+    pub(crate) fn flush_buffers(&mut self, cluster: &mut Cluster, token: Token) {
+        if self.is_full_for(&Call::Flush) {
+            return cluster.complete_call(token, Err(Status::Busy));
+        }
+
+        self.data.last_call = cluster.now();
+        let id = cluster.io.next_id();
+        self.flush_with(cluster, id, token, None, BTreeSet::new());
+    }
+
+    /// Starts a flush that also waits for these calls.
+    fn flush_with(
+        &mut self,
+        cluster: &mut Cluster,
+        id: CallId,
+        token: Token,
+        file: Option<InodeId>,
+        changes: BTreeSet<CallId>,
+    ) {
         let dirty = &self.data.writeback.dirty;
         let journal = &cluster.requests.journal;
         let (mut files, last_entry) = match file {
@@ -245,7 +270,6 @@ impl Calls {
             None => (dirty.newest_writes(), journal.last_entry()),
         };
         files.extend(last_entry.map(|last| (JOURNAL, last)));
-        let changes = self.data.table.changes(file);
         let work = Work::Flush(file.map_or(FlushScope::Session, |_| FlushScope::File));
         self.data.register_call(cluster, Caller::application(id, token), work);
         self.data.table.await_calls(id, changes);
