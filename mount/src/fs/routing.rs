@@ -1,8 +1,8 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
 use dfs_client::internal::{
-    holds_write_delegation, inspect_attributes, submit_merge, submit_with_next, surviving_data,
-    take_lost_inodes,
+    flush_buffers, holds_write_delegation, inspect_attributes, submit_merge, submit_with_next,
+    surviving_data, take_lost_inodes,
 };
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::level::Needs;
@@ -36,6 +36,13 @@ impl Fs {
         if let Some(ino) = self.translator.traced_inode(id).or_else(|| self.visited_file(id)) {
             return inspect_attributes(&mut self.core, now, token, ino, Freshness::Current);
         }
+
+        // Before Linux 6.16, a writeback can outlast the `munmap` that has started it.
+        let has_late_writes = self.kernel_cache.queues_writebacks() && !self.writebacks.is_empty();
+        if matches!(call, Call::Flush) && !has_late_writes {
+            return flush_buffers(&mut self.core, now, token);
+        }
+
         match self.translator.twin(id) {
             Some(twin) => submit_merge(&mut self.core, now, token, call, twin),
             None if self.translator.is_write_next() => {

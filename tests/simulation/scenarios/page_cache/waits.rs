@@ -153,8 +153,10 @@ fn waiting_calls_delay_no_bystander() {
     use Waiter::*;
     for_seeds(35, |seed, linux, _| {
         let waiter = [Fault, Read, DirectRead, Write, Seek, Lock, Lookup][seed as usize % 7];
-        // The oldest kernel's writes lock pages that may be mapped and dirty.
-        let linux = if waiter == Write { linux.max(Linux::V6_1) } else { linux };
+        // The oldest kernel's writes lock pages that may be mapped and dirty, and its connection
+        // has room for only 64 transfers.
+        let linux =
+            if matches!(waiter, Write | DirectRead) { linux.max(Linux::V6_1) } else { linux };
         wait_for_silent_mount(seed, linux, waiter);
         Verdict::Correct
     });
