@@ -8,9 +8,7 @@
 //! No fsync fails twice, nor does another job's create, and nothing fails in a directory without
 //! changes. The job itself cannot publish a damaged result until it has removed that.
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -99,21 +97,7 @@ impl Scene {
 
     /// Runs a program on the worker's machine.
     fn program<T: 'static>(&mut self, work: impl AsyncFnOnce(&Kernel) -> T + 'static) -> T {
-        let result = Rc::new(Cell::new(None));
-        let slot = result.clone();
-        let mount = self.run.world.mount(self.worker);
-        mount.start_process(async move |kernel| slot.set(Some(work(&kernel).await)));
-        // Any call wakes the mount.
-        self.run.send(self.worker, Call::Map);
-
-        let deadline = self.run.world.now + 60 * SECOND;
-        loop {
-            if let Some(result) = result.take() {
-                return result;
-            }
-            assert!(self.run.world.now < deadline, "a program is blocked");
-            self.run.run_for(MILLISECOND);
-        }
+        self.run.program(self.worker, work)
     }
 
     fn make(&mut self, parent: InodeId, text: &str, kind: NewKind) -> InodeId {
