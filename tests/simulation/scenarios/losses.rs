@@ -287,7 +287,7 @@ enum Cleanup {
 
 impl Scene {
     fn succeeds(&mut self, call: Call) -> bool {
-        let result = self.run.call(self.worker, call);
+        let result = self.program(async move |kernel| kernel.call(call, 1).await);
         result.inspect_err(|status| assert_eq!(status.errno(), libc::EIO)).is_ok()
     }
 
@@ -351,12 +351,15 @@ fn a_damaged_result_is_not_published_until_it_is_removed() {
             }
         }
 
-        let cleaner = if cleanup == Cleanup::OnAnotherMachine { scene.other } else { scene.worker };
+        let mut remove = |op| match cleanup {
+            Cleanup::OnAnotherMachine => _ = scene.run.call_ok(scene.other, Call::Op(op)),
+            _ => assert!(scene.succeeds(Call::Op(op))),
+        };
         for text in ["data", "old", "new"].into_iter().skip(is_missing.into()) {
-            scene.run.call_ok(cleaner, Call::Op(Op::Unlink { parent: part, name: name(text) }));
+            remove(Op::Unlink { parent: part, name: name(text) });
         }
         if cleanup != Cleanup::Files {
-            scene.run.call_ok(cleaner, Call::Op(Op::Rmdir { parent: table, name: name("part") }));
+            remove(Op::Rmdir { parent: table, name: name("part") });
         }
         assert!(!scene.fails(Probe::Publish(table)) && !scene.fails(Probe::Publish(jobs)));
         assert!(scene.succeeds(rename(jobs, "table", done, "table")));
