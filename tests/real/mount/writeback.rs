@@ -136,7 +136,7 @@ fn o_sync_write_survives_mount_crash() {
 fn finished_work_survives_mount_crash() {
     require!(Fuse);
     let (cluster, renamer, other) = two_mounts();
-    let durable = Mount::with(&cluster, &["-o", "durable"]);
+    let durable = Mount::with(&["--nodes", &cluster.addresses(), "-o", "durable"]);
     let bytes = random_bytes(4, 70_000);
 
     fs::create_dir_all(renamer.path().join("attempt/part")).unwrap();
