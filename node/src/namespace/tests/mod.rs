@@ -45,7 +45,7 @@ mod space;
 mod staging;
 mod xattrs;
 
-pub(super) const SESSION: SessionId = SessionId(7);
+pub(crate) const SESSION: SessionId = SessionId(7);
 /// Another session, for tests that open one.
 const OTHER: SessionId = SessionId(8);
 const SLOT: u64 = limits::SLOT_BYTES;
