@@ -115,7 +115,7 @@ impl Fs {
             tracing::error!("changes that were not synced are lost with the old cluster");
             self.translator.losses.errors.mark_all_directories(Status::SessionGone);
         }
-        self.translator.losses.session_of = old.translator.losses.session_of;
+        self.translator.losses.process_group_of = old.translator.losses.process_group_of;
         self.sessions_lost = old.sessions_lost + 1;
         let is_link = |output: &FsOutput| matches!(output, FsOutput::Link(_));
         self.outputs.extend(old.outputs.into_iter().filter(is_link));

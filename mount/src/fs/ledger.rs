@@ -126,9 +126,9 @@ impl Job {
     /// Process IDs are smaller.
     const FIRST_USER: u32 = 1 << 22;
 
-    /// A Unix session, or else all of the user's processes whose sessions are hidden.
-    pub fn new(session: Option<u32>, uid: u32) -> Job {
-        Job(session.unwrap_or(Job::FIRST_USER.saturating_add(uid)))
+    /// A process group, or else all of the user's processes whose groups are hidden.
+    pub fn new(group: Option<u32>, uid: u32) -> Job {
+        Job(group.unwrap_or(Job::FIRST_USER.saturating_add(uid)))
     }
 }
 
@@ -139,8 +139,9 @@ pub(crate) struct DamagedLink {
     pub entry: Entry,
     pub job: Job,
     pub is_directory: bool,
-    /// Whether the inode's creation has survived, so that its absence proves a removal.
-    pub is_committed: bool,
+    /// Whether the inode's absence counts as a removal: its creation has survived, or a job that
+    /// knows of the loss has seen what is left.
+    pub may_be_removed: bool,
 }
 
 impl DamagedLink {
@@ -281,8 +282,8 @@ impl Record {
                 [1, open.ino.0, open.handle.0, flags.map(|(bit, set)| u64::from(set) << bit).sum()]
             }
             Record::Unflushed(ino, job) => [2, ino.0, ANYWHERE, job.0.into()],
-            Record::Damage(DamagedLink { ino, entry, job, is_directory, is_committed }) => {
-                let flags = u64::from(is_directory) << 8 | u64::from(is_committed) << 9;
+            Record::Damage(DamagedLink { ino, entry, job, is_directory, may_be_removed }) => {
+                let flags = u64::from(is_directory) << 8 | u64::from(may_be_removed) << 9;
                 [11 | flags | u64::from(job.0) << 32, ino.0, entry.directory.0, entry.name_hash]
             }
             Record::Mark(Mark::Sync(ino)) => [3, ino.0, 0, 0],
@@ -337,7 +338,7 @@ impl Record {
                 entry: Entry { directory: InodeId(number), name_hash: flags },
                 job: Job((kind >> 32) as u32),
                 is_directory: kind >> 8 & 1 == 1,
-                is_committed: kind >> 9 & 1 == 1,
+                may_be_removed: kind >> 9 & 1 == 1,
             }),
             _ => return None,
         })
@@ -371,7 +372,7 @@ mod tests {
         let loss = Record::Loss { scope: ANYWHERE, is_reported_outside: true };
         let link = Link { ino, entry: Entry::new(InodeId(5), b"a"), is_directory: false };
         let (entry, job) = (link.entry, Job(3));
-        let damaged = DamagedLink { ino, entry, job, is_directory: false, is_committed: true };
+        let damaged = DamagedLink { ino, entry, job, is_directory: false, may_be_removed: true };
         assert_eq!(record([2, 7, 5, 0]), Record::unflushed(ino), "0.5.0 records a quota");
         for (words, expected) in [
             ([1, 7, 9, 0b1010_1110], Record::Handle(open)),

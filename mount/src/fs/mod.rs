@@ -241,9 +241,9 @@ impl Fs {
         self.translator.set_identify(identify);
     }
 
-    /// Tells jobs apart by their threads' Unix sessions, instead of by their users.
-    pub(crate) fn with_sessions(mut self, session_of: fn(u32) -> Option<u32>) -> Self {
-        self.translator.losses.session_of = Some(session_of);
+    /// Tells jobs apart by their threads' process groups, instead of by their users.
+    pub(crate) fn with_process_groups(mut self, process_group_of: fn(u32) -> Option<u32>) -> Self {
+        self.translator.losses.process_group_of = Some(process_group_of);
         self
     }
 

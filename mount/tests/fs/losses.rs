@@ -155,6 +155,59 @@ fn a_refused_job_can_remove_a_file_that_is_missing() {
 }
 
 #[test]
+fn listing_ends_the_damage_of_a_missing_file_only_after_an_error() {
+    let world = &mut caching_world(1);
+    let out = make(world, ROOT, "out", NewKind::Directory);
+    make(world, out, "data", NewKind::File);
+    world.lose_session();
+
+    world.call(Request::OpenDirectory { ino: out });
+    assert!(create_fails(world, out));
+    world.call(Request::OpenDirectory { ino: out });
+    assert!(sync_fails(world, out) && create_fails(world, out));
+
+    world.call(Request::OpenDirectory { ino: out });
+    assert!(!create_fails(world, out));
+}
+
+#[test]
+fn a_job_can_start_again_after_a_failed_sync() {
+    let world = &mut caching_world(1);
+    let job = make(world, ROOT, "job", NewKind::Directory);
+    let out = make(world, job, "out", NewKind::Directory);
+    make(world, out, "data", NewKind::File);
+    world.lose_session();
+
+    assert!(sync_fails(world, job));
+    let rm = Context { pid: USER.pid + 1, ..USER };
+    world.call_as(0, rm, Request::Lookup { parent: job, name: "out".into() });
+    let out = make(world, job, "out", NewKind::Directory);
+    assert!(!create_fails(world, out) && !create_fails(world, job));
+}
+
+#[test]
+fn removing_temporary_files_hides_no_loss() {
+    for is_rename_lost in [true, false] {
+        let world = &mut caching_world(1);
+        let out = make(world, ROOT, "out", NewKind::Directory);
+        let staging = make(world, out, "staging", NewKind::Directory);
+        make(world, staging, "temporary", NewKind::File);
+        assert!(!sync_fails(world, out));
+        if is_rename_lost {
+            assert_eq!(move_entry(world, staging, "temporary", out), Reply::Done);
+        } else {
+            make(world, staging, "data", NewKind::File);
+        }
+        world.lose_session();
+
+        world.call(Request::Lookup { parent: staging, name: "temporary".into() });
+        let unlink = Request::Unlink { parent: staging, name: "temporary".into() };
+        assert_eq!(world.call(unlink), Reply::Done);
+        assert!(create_fails(world, out) && create_fails(world, out));
+    }
+}
+
+#[test]
 fn writing_and_syncing_repairs_a_file() {
     let world = &mut caching_world(1);
     let ino = buffer_write(world, ROOT);

@@ -84,7 +84,7 @@ impl Damage {
                 return;
             }
             if self.links.len() >= LINKS_MAX && !link.is_directory {
-                (link.ino, link.entry.name_hash, link.is_committed) = (UNKNOWN, 0, false);
+                (link.ino, link.entry.name_hash, link.may_be_removed) = (UNKNOWN, 0, false);
             }
         }
         self.inherit(link);
@@ -100,7 +100,7 @@ impl Damage {
 
     /// Gives the link, and what is below it, to the inode that has been created in its place.
     pub fn pass_on(&mut self, old: DamagedLink, ino: InodeId) {
-        self.inherit(DamagedLink { ino, is_committed: true, ..old });
+        self.inherit(DamagedLink { ino, may_be_removed: true, ..old });
         for mut child in Vec::from_iter(self.of_job(old.ino, old.job)) {
             self.unlink(child);
             child.entry.directory = ino;
@@ -160,7 +160,7 @@ mod tests {
     fn file(directory: u64, number: u64) -> DamagedLink {
         let (ino, entry) =
             (InodeId(number), Entry { directory: InodeId(directory), name_hash: number });
-        DamagedLink { ino, entry, job: Job(1), is_directory: false, is_committed: true }
+        DamagedLink { ino, entry, job: Job(1), is_directory: false, may_be_removed: true }
     }
 
     #[test]

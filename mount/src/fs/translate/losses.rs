@@ -39,8 +39,8 @@ pub(crate) struct Losses {
     pub errors: PendingErrors,
     pub parents: Parents,
     pub publication: Publication,
-    /// Returns the ID of a thread's Unix session, if the driver can see the thread.
-    pub session_of: Option<fn(u32) -> Option<u32>>,
+    /// Returns the ID of a thread's process group, if the driver can see the thread.
+    pub process_group_of: Option<fn(u32) -> Option<u32>>,
     /// The inodes that have got new links, which the ledger may need.
     pub relinked: Vec<InodeId>,
     requests: IdMap<Token, Watched>,
@@ -98,9 +98,10 @@ impl Losses {
         request: &Request,
     ) -> Admission {
         // This takes a system call, which most requests do not need.
-        let session_of = self.session_of;
-        let job =
-            LazyCell::new(|| Job::new(session_of.and_then(|of| of(context.pid)), context.uid));
+        let process_group_of = self.process_group_of;
+        let job = LazyCell::new(|| {
+            Job::new(process_group_of.and_then(|of| of(context.pid)), context.uid)
+        });
 
         self.watch(token, || *job, request);
         self.publication.on_request(

@@ -204,7 +204,7 @@ impl Translator {
                 if let Ok(dfs_client::Reply::Query(QueryReply::Directory { entries, .. })) = result
                     && entries.is_empty()
                 {
-                    self.losses.publication.on_emptied(directory, &mut self.losses.errors);
+                    self.losses.publication.on_emptied(token, directory, &mut self.losses.errors);
                 }
                 calls.reply(token, Reply::Done)
             }

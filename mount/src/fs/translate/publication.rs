@@ -8,10 +8,13 @@
 //! - The job that changed it gets no new file in those directories, except in the root if the
 //!   damage is deeper. Any other job may be a later step or unrelated, so one such call fails.
 //!
-//! The damage ends when the file is removed, replaced, emptied, or written and synced. A file whose
-//! creation was lost cannot be removed, so emptying its directory counts too. So does its job's
-//! lookup after a refusal, which is all that the mount sees of `rm -f`. Other mounts' removals are
-//! noticed by checking the path to a damaged file before each refusal.
+//! The damage ends when the file is removed, replaced, emptied, or written and synced. Other
+//! mounts' removals are noticed by checking the path to a damaged file before each refusal.
+//!
+//! A file whose creation was lost cannot be removed. All that the mount sees of `rm -f out/data` is
+//! a lookup, and of `rm -f out/*` a listing. Such a *search* therefore counts as the removal, as
+//! does emptying the directory. A job that has had no error yet is not starting again, so it cannot
+//! end its own damage in these ways.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,13 +24,15 @@ use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, RenameMode};
 
 use super::damage::Damage;
-use super::parents::Parents;
+use super::parents::{Parents, UNKNOWN};
 use super::pending_errors::{PendingErrors, SOME_LOSS};
 use crate::fs::ledger::{DamagedLink, Entry, Job, Link, Mark};
 use crate::fs::requests::{Reply, Request, Token};
 
 /// Maximum number of remembered refusals. A copy follows its refused rename at once.
 const REFUSED_MOVES_MAX: usize = 1024;
+/// Maximum number of jobs whose errors are remembered, and of those whose searches are.
+const JOBS_MAX: usize = 1024;
 
 /// What a request could do to a damaged result.
 #[derive(Clone, Copy, Debug)]
@@ -46,13 +51,19 @@ enum Action {
         mode: RenameMode,
     },
     Read(InodeId),
-    Lookup {
-        entry: Entry,
-        thread: u32,
-    },
+    Search(Search),
     Remove(Entry),
     /// Makes the file's content what its program wants it to be.
     Rewrite(InodeId),
+    Sync(InodeId),
+    /// Can only tell its job about a loss.
+    WriteOrClose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Search {
+    Lookup(Entry),
+    Listing(InodeId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -67,6 +78,7 @@ enum Creation {
 struct Attempt {
     action: Action,
     job: Job,
+    thread: u32,
     /// The path to a damaged file, as far as it has been checked.
     path: Vec<DamagedLink>,
 }
@@ -91,9 +103,10 @@ pub(crate) struct Publication {
     pub damage: Damage,
     attempts: IdMap<Token, Attempt>,
     refused_moves: VecDeque<RefusedMove>,
-    /// The jobs that have been refused since the last loss. Each has the lost entries that it has
-    /// then found missing, with the first thread that looked.
-    refused_jobs: BTreeMap<Job, BTreeMap<Entry, u32>>,
+    /// The jobs that have had an error since their last loss, oldest first.
+    informed: VecDeque<Job>,
+    /// Each job's searches since its last create, with the first thread that made each.
+    searches: BTreeMap<Job, BTreeMap<Search, u32>>,
     /// The damaged files that have been written since.
     rewritten: BTreeSet<InodeId>,
 }
@@ -108,7 +121,8 @@ impl Publication {
         errors: &mut PendingErrors,
     ) {
         self.rewritten.remove(&ino);
-        self.refused_jobs.clear();
+        self.informed.retain(|job| *job != parents.writer(ino));
+        self.searches.clear();
         for link in parents.links_of(ino).filter(|it| parents.inode_at(it.entry) == Some(ino)) {
             self.add_path(link, parents.writer(ino), &may_be_missing, parents, errors);
         }
@@ -137,7 +151,11 @@ impl Publication {
 
         for link in known {
             if link.entry == entry {
-                self.damage.insert(DamagedLink { is_committed: true, ..link });
+                self.damage.insert(DamagedLink { may_be_removed: true, ..link });
+            } else if !is_directory && found.links <= 1 && !link.may_be_removed {
+                // The rename or link may be lost, and removing the old name would not make up for
+                // it.
+                self.damage.insert(DamagedLink { ino: UNKNOWN, ..link });
             } else if is_directory || found.links <= 1 {
                 self.damage.remove(link);
             }
@@ -159,11 +177,11 @@ impl Publication {
         parents: &Parents,
         errors: &mut PendingErrors,
     ) -> Admission {
-        let Some(action) = self.action_of(request, thread) else { return Admission::Start };
+        let Some(action) = self.action_of(request) else { return Admission::Start };
         let job = job();
-        self.repair_missed(action, job, thread, errors);
+        self.apply_searches(action, job, thread);
 
-        self.attempts.insert(token, Attempt { action, job, path: Vec::new() });
+        self.attempts.insert(token, Attempt { action, job, thread, path: Vec::new() });
         if errors.has_ever_lost() { self.admit(token, parents, errors) } else { Admission::Start }
     }
 
@@ -183,7 +201,7 @@ impl Publication {
 
         let next = self.damage.of_job(link.ino, link.job).next();
         match next {
-            _ if !exists && link.is_committed => self.repair(vec![link], errors),
+            _ if !exists && link.may_be_removed => self.repair(vec![link], errors),
             // Outdated links can form a cycle.
             Some(next) if exists && !path.contains(&next) => {
                 path.push(next);
@@ -202,8 +220,16 @@ impl Publication {
         self.damage.below(entry.directory).any(|it| it.entry != entry).then_some(entry.directory)
     }
 
-    pub(super) fn on_emptied(&mut self, directory: InodeId, errors: &mut PendingErrors) {
-        self.repair(self.damage.below(directory).collect(), errors);
+    pub(super) fn on_emptied(
+        &mut self,
+        token: Token,
+        directory: InodeId,
+        errors: &mut PendingErrors,
+    ) {
+        let job = self.attempts[&token].job;
+        let is_informed = self.informed.contains(&job);
+        let links = self.damage.below(directory).filter(|link| is_informed || link.job != job);
+        self.repair(links.collect(), errors);
     }
 
     pub(super) fn on_reply(
@@ -215,11 +241,14 @@ impl Publication {
     ) {
         // The request may have been in flight during the loss, and is then the one to report it.
         if let Reply::Error(Status::SessionGone | Status::RightLost | Status::Damaged) = reply
-            && self.attempts.contains_key(&token)
+            && let Some(attempt) = self.attempts.get(&token)
         {
+            self.inform(attempt.job);
             self.decide(token, parents, errors);
         }
-        let Some(Attempt { action, job, .. }) = self.attempts.remove(&token) else { return };
+        let Some(Attempt { action, job, thread, .. }) = self.attempts.remove(&token) else {
+            return;
+        };
         if self.damage.is_empty() {
             return;
         }
@@ -231,7 +260,7 @@ impl Publication {
                 for link in Vec::from_iter(self.damage.at(entry)) {
                     // A job that has noticed nothing recreates what is missing, as `mkdir -p` does.
                     let is_continued = kind != Creation::NewFile && link.job == job;
-                    if is_continued && !link.is_committed {
+                    if is_continued && !link.may_be_removed {
                         self.damage.pass_on(link, new.ino);
                     } else if link.ino != new.ino {
                         repaired.push(link);
@@ -241,11 +270,7 @@ impl Publication {
             (Action::Link { to, .. } | Action::Rename { to, .. } | Action::Remove(to), _) => {
                 repaired.extend(self.damage.at(to))
             }
-            (Action::Lookup { entry, thread }, Reply::Absent) => {
-                if let Some(missed) = self.refused_jobs.get_mut(&job) {
-                    missed.entry(entry).or_insert(thread);
-                }
-            }
+            (Action::Search(search), _) => self.on_searched(search, job, thread),
             (Action::Rewrite(ino), _) => {
                 repaired.extend(self.damage.links_of(ino));
                 repaired.extend(parents.links_of(ino).flat_map(|link| self.damage.at(link.entry)));
@@ -255,7 +280,7 @@ impl Publication {
         self.repair(repaired, errors);
     }
 
-    fn action_of(&self, request: &Request, thread: u32) -> Option<Action> {
+    fn action_of(&self, request: &Request) -> Option<Action> {
         Some(match *request {
             Request::Create { parent, ref name, mode, .. } => {
                 let is_new = mode.truncate || mode.exclusive;
@@ -276,10 +301,20 @@ impl Publication {
                 let from = Entry::new(from_parent, from_name);
                 Action::Rename { from, to: Entry::new(to_parent, to_name), mode }
             }
+            Request::Sync { ino, .. } if self.rewritten.contains(&ino) => Action::Rewrite(ino),
+            Request::Sync { ino, .. } => Action::Sync(ino),
             _ if self.damage.is_empty() => return None,
-            Request::Lookup { parent, ref name } => {
-                let entry = self.damage.at(Entry::new(parent, name)).next()?.entry;
-                Action::Lookup { entry, thread }
+            Request::Lookup { parent, ref name } => Action::Search(Search::Lookup(
+                self.damage.at(Entry::new(parent, name)).next()?.entry,
+            )),
+            // The kernel may have cached the listing itself.
+            Request::OpenDirectory { ino } if self.damage.below(ino).next().is_some() => {
+                Action::Search(Search::Listing(ino))
+            }
+            Request::Write { ino, .. } | Request::Flush { ino, .. }
+                if self.damage.contains(ino) =>
+            {
+                Action::WriteOrClose
             }
             Request::Open { ino, mode } if mode.truncate => Action::Rewrite(ino),
             Request::Open { ino, mode } if !mode.write => Action::Read(ino),
@@ -292,7 +327,6 @@ impl Publication {
             {
                 Action::Rewrite(ino)
             }
-            Request::Sync { ino, .. } if self.rewritten.contains(&ino) => Action::Rewrite(ino),
             _ => return None,
         })
     }
@@ -307,7 +341,7 @@ impl Publication {
         });
 
         let Some(link) = witness else { return self.decide(token, parents, errors) };
-        self.attempts.insert(token, Attempt { action, job, path: vec![link] });
+        self.attempts.get_mut(&token).expect("it is in progress").path = vec![link];
         Admission::Check(link.ino)
     }
 
@@ -315,7 +349,8 @@ impl Publication {
         let Attempt { action, job, .. } = self.attempts[&token];
         let obstacle = self.obstacle(action, job, parents);
         let mut refusal = None;
-        for directory in self.affected_directories(action, parents) {
+        let directories = self.affected_directories(action, parents);
+        for &directory in &directories {
             refusal = refusal.or(errors.take(Mark::NewEntry(directory)));
         }
         let Some(status) = refusal.or(obstacle.and(Some(SOME_LOSS))) else {
@@ -324,9 +359,11 @@ impl Publication {
 
         // Retries must not flood the log.
         if refusal.is_some() {
+            let directories = Vec::from_iter(directories.iter().map(|ino| ino.0));
             tracing::warn!(
-                ?action,
-                "failing a create or rename, because changes were lost; remove the damaged output"
+                ?directories,
+                "failing a create or rename, because changes were lost below a directory; locate \
+                 it with `find -inum`, and remove the damaged output"
             );
         }
         tracing::debug!(?action, ?job, ?obstacle, "refusing to publish lost changes");
@@ -334,12 +371,20 @@ impl Publication {
             (action, obstacle)
         {
             self.remember(RefusedMove { job, source, to });
+            // Whoever moves a result is a later step of the job that made it.
+            self.inform(source.job);
         }
-        if obstacle.is_some_and(|link| link.job == job) {
-            self.refused_jobs.entry(job).or_default();
-        }
+        self.inform(job);
         self.attempts.remove(&token);
         Admission::Refuse(status)
+    }
+
+    fn inform(&mut self, job: Job) {
+        self.informed.retain(|other| *other != job);
+        if self.informed.len() == JOBS_MAX {
+            self.informed.pop_front();
+        }
+        self.informed.push_back(job);
     }
 
     fn remember(&mut self, refused: RefusedMove) {
@@ -367,7 +412,7 @@ impl Publication {
             }
             Action::Rename { from, .. } => link_at(from),
             Action::Read(ino) => link_of(ino).filter(|_| refused.next().is_some()),
-            Action::Lookup { .. } | Action::Remove(_) | Action::Rewrite(_) => None,
+            _ => None,
         };
         if moved.is_some() || names_directory(action, parents) || self.replaces_damage(action) {
             return moved;
@@ -425,22 +470,59 @@ impl Publication {
         errors: &mut PendingErrors,
     ) {
         for Link { ino, entry, is_directory } in parents.path_from(first) {
-            let is_committed = !may_be_missing(ino);
-            self.damage.insert(DamagedLink { ino, entry, job, is_directory, is_committed });
+            let may_be_removed = !may_be_missing(ino);
+            self.damage.insert(DamagedLink { ino, entry, job, is_directory, may_be_removed });
             if entry.directory != ROOT {
                 errors.mark(Mark::NewEntry(entry.directory), SOME_LOSS);
             }
         }
     }
 
-    /// Takes the entries that the job has found missing for removed, once it creates something.
-    fn repair_missed(&mut self, action: Action, job: Job, thread: u32, errors: &mut PendingErrors) {
-        let Action::Create { entry: created, .. } = action else { return };
-        let Some(missed) = self.refused_jobs.get_mut(&job).map(std::mem::take) else { return };
+    fn on_searched(&mut self, search: Search, job: Job, thread: u32) {
+        if self.searched_links(search).is_empty() {
+            return;
+        }
 
-        // Linux also looks up the name that it is about to create.
-        let removed = missed.into_iter().filter(|lookup| *lookup != (created, thread));
-        self.repair(removed.filter_map(|(entry, _)| self.damage.get(entry, job)).collect(), errors);
+        if self.searches.len() == JOBS_MAX && !self.searches.contains_key(&job) {
+            self.searches.pop_first();
+        }
+        self.searches.entry(job).or_default().entry(search).or_insert(thread);
+    }
+
+    /// The links that a search could end: those that may be missing, of jobs that have had an
+    /// error.
+    fn searched_links(&self, search: Search) -> Vec<DamagedLink> {
+        let counts = |link: &DamagedLink| !link.may_be_removed && self.informed.contains(&link.job);
+        match search {
+            Search::Lookup(entry) => self.damage.at(entry).filter(counts).collect(),
+            Search::Listing(directory) => self.damage.below(directory).filter(counts).collect(),
+        }
+    }
+
+    /// Only a job's next call shows whether it has searched in order to start again.
+    fn apply_searches(&mut self, action: Action, job: Job, thread: u32) {
+        let Some(searches) = self.searches.get_mut(&job) else { return };
+        let created = match action {
+            Action::Create { entry, .. } => entry,
+            // It has opened the directory only for this.
+            Action::Sync(ino) => {
+                searches.remove(&Search::Listing(ino));
+                return;
+            }
+            _ => return,
+        };
+
+        let searches = self.searches.remove(&job).expect("it was just found");
+        let is_copying = self.refused_moves.iter().any(|it| (it.job, it.to) == (job, created));
+        for (search, searcher) in searches {
+            // Linux also looks up the name that it is about to create.
+            if is_copying || (search, searcher) == (Search::Lookup(created), thread) {
+                continue;
+            }
+            for link in self.searched_links(search) {
+                self.damage.insert(DamagedLink { may_be_removed: true, ..link });
+            }
+        }
     }
 
     fn repair(&mut self, links: Vec<DamagedLink>, errors: &mut PendingErrors) {
