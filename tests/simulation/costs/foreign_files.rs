@@ -113,8 +113,8 @@ fn a_tree_of_another_mount_is_removed_with_few_requests() {
     });
     println!("{requests} requests for {FILES} files in {DIRECTORIES} directories");
     assert_eq!(tree.look(), [0; 0]);
-    // The first directories go to the leader, because their parent is on the creator's path.
-    assert!(requests <= FILES / 10, "{requests} requests for {FILES} files");
+    // The top is on the creator's path, so the leader removes each of its entries.
+    assert!(requests <= FILES / 16 + 3 * DIRECTORIES, "{requests} requests for {FILES} files");
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn removing_a_tree_delegated_elsewhere_rarely_waits() {
     let directories = 364;
     let recalls = cluster.counters(creator).recalls;
     println!("{waits} waits and {recalls} recalls for {directories} directories");
-    assert!(waits <= directories * 2 / 5, "{waits} waits for {directories} directories");
+    assert!(waits <= directories / 2, "{waits} waits for {directories} directories");
     assert!(recalls <= directories * 2 / 3, "{recalls} recalls");
 }
 

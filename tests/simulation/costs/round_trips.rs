@@ -247,7 +247,8 @@ fn a_finished_writer_costs_others_nothing() {
             (name, _) => vec![Call::Op(Op::Rmdir { parent, name })],
         });
 
-        assert!(list <= 6 && read <= 30 && remove <= 50, "100 files: {list}, {read} and {remove}");
+        // Most of the removal is for the entries of `team`, which is on the writer's path.
+        assert!(list <= 6 && read <= 30 && remove <= 80, "100 files: {list}, {read} and {remove}");
     }
 }
 

@@ -332,3 +332,29 @@ fn way_to_another_machines_directory_stays_open() {
         scene.vanish_before(path);
     });
 }
+
+#[test]
+fn removing_old_jobs_keeps_their_parent_open() {
+    with_seeds(4, |seed| {
+        let mut scene = Scene::new(seed, false);
+        let (run, worker, other, jobs) = (&mut scene.run, scene.worker, scene.other, scene.top);
+        let texts = || (0..10).map(|number| number.to_string());
+        run.create(other, jobs, "own", NewKind::Directory);
+        let old =
+            Vec::from_iter(texts().map(|it| run.create(other, jobs, &it, NewKind::Directory)));
+        for &directory in &old {
+            texts().for_each(|text| _ = run.create(other, directory, &text, NewKind::File));
+        }
+        run.run_for(15 * SECOND);
+
+        for (text, parent) in texts().zip(old) {
+            for file in texts() {
+                run.call_ok(worker, Call::Op(Op::Unlink { parent, name: name(&file) }));
+            }
+            run.call_ok(worker, Call::Op(Op::Rmdir { parent: jobs, name: name(&text) }));
+        }
+        texts().for_each(|text| _ = run.create(worker, jobs, &text, NewKind::Directory));
+
+        scene.vanish_before([Call::Query(Query::Lookup { parent: jobs, name: name("own") })]);
+    });
+}

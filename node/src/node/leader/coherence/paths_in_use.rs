@@ -7,9 +7,14 @@
 //! A session that has the path cached uses it unseen. But each change recalls the directory's
 //! attributes, so a session that stays away for long after a change has stopped using it.
 //!
-//! The exception is a *sweep*, such as `rm -r` or `git checkout` in a tree that another machine has
-//! made or read. It takes over that machine's directories anyway, and would otherwise need a Raft
-//! round for every file that has a subdirectory beside it.
+//! Two exceptions keep bulk work from needing a Raft round for every file that has a subdirectory
+//! beside it:
+//!
+//! - A *visitor*, such as `find`, has changed nothing below the directory, and has not come back
+//!   after a change. It stops counting after many changes.
+//! - A *sweep*, such as `rm -r` or `git checkout` in a tree that another machine has made or read,
+//!   takes over that machine's directories anyway. The top of the tree may be a shared parent, as
+//! in   `rm -r jobs/old*`, so its users still count, as visitors.
 //!
 //! The table is not replicated. A new leader fills it from the sessions' reclaims.
 
@@ -36,6 +41,8 @@ const DIRECTORY_USERS_MAX: usize = 8;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// For how long a session may stay away after a change, and still count as a user.
 const UNUSED_AFTER: Duration = Duration::from_secs(600);
+/// How many changes a visitor may miss. This bounds the round trips that it costs others.
+const VISITOR_CHANGES: u32 = 100;
 /// A sweep has taken this many directories from other users, with gaps of less than `SWEEP_GAP`.
 const SWEEP_DIRECTORIES: usize = 4;
 const SWEEP_GAP: Duration = Duration::from_secs(2);
@@ -45,9 +52,17 @@ struct User {
     session: SessionId,
     /// Whether it has used a subdirectory, not only the directory itself.
     passes_through: bool,
+    role: Role,
     last_seen: Time,
-    /// The first change of the directory since then.
+    /// The first change of the directory since then, and their number.
     missed_change: Option<Time>,
+    missed_changes: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Visitor,
+    Resident,
 }
 
 #[derive(Debug, Default)]
@@ -79,23 +94,28 @@ impl PathsInUse {
         session: SessionId,
         directory: InodeId,
     ) -> bool {
+        if !namespace.attributes(directory).is_ok_and(|it| it.links > 2) {
+            return false;
+        }
+
         let is_current = |user: &User| {
             user.missed_change.is_none_or(|change| now.since(change) < UNUSED_AFTER)
                 || delegations.held(user.session, directory).contains(Delegation::READ)
         };
-        let others = self.other_users(namespace, session, directory);
-        let passing = others.filter(|user| user.passes_through && is_current(user));
-        let Some(last_seen) = passing.map(|user| user.last_seen).max() else { return false };
+        let sweep = self.sweeps.get(&session).filter(|it| it.taken.len() == SWEEP_DIRECTORIES);
+        let depth_in_sweep = |user: &User| {
+            let top = sweep.filter(|it| user.last_seen < it.began)?.common_path.first()?;
+            namespace.path_to_root(directory).position(|above| above == *top)
+        };
 
-        let has_subdirectories = namespace.attributes(directory).is_ok_and(|it| it.links > 2);
-        let is_swept = self.sweeps.get(&session).is_some_and(|sweep| {
-            sweep.taken.len() == SWEEP_DIRECTORIES
-                && last_seen < sweep.began
-                && namespace
-                    .path_to_root(directory)
-                    .any(|above| Some(&above) == sweep.common_path.first())
-        });
-        has_subdirectories && !is_swept
+        let others = self.other_users(namespace, session, directory);
+        others.filter(|user| user.passes_through && is_current(user)).any(|user| {
+            match (depth_in_sweep(user), user.role) {
+                (None, Role::Resident) => true,
+                (None, Role::Visitor) | (Some(0), _) => user.missed_changes < VISITOR_CHANGES,
+                (Some(_), _) => false,
+            }
+        })
     }
 
     /// Learns from an answered query.
@@ -117,7 +137,7 @@ impl PathsInUse {
             _ => None,
         };
         if let Some(directory) = searched {
-            self.on_use(now, namespace, session, directory);
+            self.record(now, namespace, session, directory, Role::Visitor);
         }
 
         // A lookup through cached entries asks only for the attributes. So does `stat`, which
@@ -126,7 +146,7 @@ impl PathsInUse {
             && found.kind == FileKind::Directory
             && self.users_of(found.ino).any(|user| user.session == session)
         {
-            self.on_use(now, namespace, session, found.ino);
+            self.record(now, namespace, session, found.ino, Role::Visitor);
         }
     }
 
@@ -164,15 +184,34 @@ impl PathsInUse {
             self.on_use(now, namespace, session, directory);
             for user in self.users.get_mut(&directory).into_iter().flatten() {
                 user.missed_change.get_or_insert(now);
+                user.missed_changes = user.missed_changes.saturating_add(1);
             }
         }
     }
 
     /// Records that the session works in the directory.
     pub fn on_use(&mut self, now: Time, namespace: &Namespace, session: SessionId, ino: InodeId) {
+        self.record(now, namespace, session, ino, Role::Resident);
+    }
+
+    fn record(
+        &mut self,
+        now: Time,
+        namespace: &Namespace,
+        session: SessionId,
+        ino: InodeId,
+        role: Role,
+    ) {
         for directory in namespace.path_to_root(ino).take_while(|it| *it != ROOT) {
             let passes_through = directory != ino;
-            let user = User { session, passes_through, last_seen: now, missed_change: None };
+            let user = User {
+                session,
+                passes_through,
+                role,
+                last_seen: now,
+                missed_change: None,
+                missed_changes: 0,
+            };
             if !self.add_user(namespace, directory, user) {
                 return;
             }
@@ -194,8 +233,11 @@ impl PathsInUse {
 
         if let Some(known) = users.iter_mut().find(|user| user.session == new.session) {
             known.passes_through |= new.passes_through;
-            known.missed_change = None;
-            if is_recent(known) {
+            let has_returned = known.missed_change.take().is_some();
+            let is_news = new.role > known.role || !is_recent(known);
+            known.role = if has_returned { Role::Resident } else { known.role.max(new.role) };
+            known.missed_changes = 0;
+            if !is_news {
                 return false;
             }
             known.last_seen = new.last_seen;
@@ -203,7 +245,8 @@ impl PathsInUse {
             users.push(new);
         } else {
             let worth = |user: &&mut User| {
-                (namespace.session(user.session).is_some(), user.passes_through, user.last_seen)
+                let exists = namespace.session(user.session).is_some();
+                (exists, user.passes_through, user.role, user.last_seen)
             };
             *users.iter_mut().min_by_key(worth).expect("the list is full") = new;
         }
@@ -289,6 +332,13 @@ mod tests {
             )
         }
 
+        fn change(&mut self, now: Time, parent: InodeId, count: u32) {
+            let op = Op::Unlink { parent, name: Name::new("latest").unwrap() };
+            for _ in 0..count {
+                self.paths.on_applied(now, &self.world.namespace, WRITER, &op, &OpReply::Done);
+            }
+        }
+
         fn check_permission(&mut self, now: Time, ino: InodeId) {
             let query = Query::Attributes { ino };
             let answer = QueryReply::Attributes(self.world.attributes(ino));
@@ -302,8 +352,7 @@ mod tests {
         let (jobs, changed) = (scene.jobs, START + 10 * UNUSED_AFTER);
         assert!(!scene.denies(START, SESSION, jobs) && !scene.denies(START, WRITER, scene.own));
 
-        let op = Op::Unlink { parent: jobs, name: Name::new("latest").unwrap() };
-        scene.paths.on_applied(changed, &scene.world.namespace, WRITER, &op, &OpReply::Done);
+        scene.change(changed, jobs, 2 * VISITOR_CHANGES);
         assert!(scene.denies(changed + UNUSED_AFTER / 2, WRITER, jobs));
         assert!(!scene.denies(changed + UNUSED_AFTER, WRITER, jobs));
 
@@ -312,16 +361,36 @@ mod tests {
     }
 
     #[test]
+    fn visitor_counts_for_few_changes_unless_it_comes_back() {
+        let mut scene = Scene { paths: PathsInUse::default(), ..Scene::new() };
+        let jobs = scene.jobs;
+        scene.paths.record(START, &scene.world.namespace, SESSION, scene.own, Role::Visitor);
+
+        scene.change(START, jobs, VISITOR_CHANGES - 1);
+        assert!(scene.denies(START, WRITER, jobs));
+        scene.change(START, jobs, 1);
+        assert!(!scene.denies(START, WRITER, jobs));
+
+        scene.check_permission(START, jobs);
+        scene.change(START, jobs, VISITOR_CHANGES);
+        assert!(scene.denies(START, WRITER, jobs));
+    }
+
+    #[test]
     fn sweep_takes_only_its_own_tree_and_yields_to_an_active_user() {
         let mut scene = Scene::new();
         let (own, now) = (scene.own, START + 2 * REFRESH_INTERVAL);
         for count in 1..=SWEEP_DIRECTORIES {
-            let leaf = scene.world.directory(own, &count.to_string());
+            let inner = scene.world.directory(own, &count.to_string());
+            let leaf = scene.world.directory(inner, "leaf");
             scene.paths.on_use(START, &scene.world.namespace, SESSION, leaf);
             scene.paths.extend_sweep(now, &scene.world.namespace, WRITER, leaf);
-            assert_eq!(scene.denies(now, WRITER, own), count < SWEEP_DIRECTORIES);
+            assert_eq!(scene.denies(now, WRITER, inner), count < SWEEP_DIRECTORIES);
         }
-        assert!(scene.denies(now, WRITER, scene.jobs));
+        assert!(scene.denies(now, WRITER, own));
+
+        [own, scene.jobs].into_iter().for_each(|ino| scene.change(now, ino, VISITOR_CHANGES));
+        assert!(!scene.denies(now, WRITER, own) && scene.denies(now, WRITER, scene.jobs));
 
         scene.check_permission(now, own);
         assert!(scene.denies(now, WRITER, own));
