@@ -17,8 +17,8 @@ impl Calls {
             self.data.on_recall_progress(cluster);
         }
 
-        // In a mount, the blocked calls belong to other programs and have not returned, so a
-        // directory's fsync need not cover them.
+        // In a mount, the blocked calls belong to other programs and have not returned, so its
+        // final flush need not cover them.
         if cluster.io.config.caches {
             let blocked = cluster.requests.calls_behind_silent_client();
             for flush in self.data.table.release_flushes(&blocked) {

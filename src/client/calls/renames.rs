@@ -45,7 +45,7 @@ impl Calls {
             if !self.may_be_directory(cluster, parent, name) {
                 continue;
             }
-            let tree = Tree::new(cluster, HashedEntry::new(parent, name));
+            let tree = Tree::new(cluster, parent, name);
             let dirty = self.data.writeback.dirty.newest_writes();
             files.extend(dirty.into_iter().filter(|(ino, _)| tree.may_contain(cluster, *ino)));
             self.directory_renames.entry(id).or_default().extend(tree.delegations(cluster));
@@ -90,15 +90,36 @@ struct Tree {
     top: HashedEntry,
     /// Its known ancestors. A path that reaches one of them by another entry is outside the tree.
     above: BTreeSet<InodeId>,
+    /// The directory in that entry, if it is known.
+    directory: Option<InodeId>,
+    /// All files, if all directories are delegated.
+    files: Option<BTreeSet<InodeId>>,
 }
 
 impl Tree {
-    fn new(cluster: &Cluster, top: HashedEntry) -> Tree {
-        let ancestors = path_upward(cluster, top.directory).map(|entry| entry.directory);
-        Tree { top, above: ancestors.chain([top.directory, ROOT]).collect() }
+    fn new(cluster: &mut Cluster, parent: InodeId, name: &Name) -> Tree {
+        let top = HashedEntry::new(parent, name);
+        let ancestors = path_upward(cluster, parent).map(|entry| entry.directory);
+        let above = ancestors.chain([parent, ROOT]).collect();
+
+        let entry = cluster.cache.entry(cluster.io.now, parent, name);
+        let delegated = &cluster.cache.delegated_dirs;
+        let (directory, files) = match entry {
+            Entry::Present(ino) => (Some(ino), delegated.files_below(ino)),
+            // A hash does not prove that this is the right directory.
+            Entry::Absent | Entry::Unknown => {
+                let mut siblings = delegated.directories_in(parent).into_iter();
+                (siblings.find(|ino| path_upward(cluster, *ino).next() == Some(top)), None)
+            }
+        };
+        Tree { top, above, directory, files }
     }
 
     fn may_contain(&self, cluster: &Cluster, ino: InodeId) -> bool {
+        if let Some(files) = &self.files {
+            return files.contains(&ino);
+        }
+
         let junction = path_upward(cluster, ino).find(|it| self.above.contains(&it.directory));
         junction.is_none_or(|entry| entry == self.top)
     }
@@ -106,9 +127,7 @@ impl Tree {
     /// The write delegations that can be reached from the top through delegated directories.
     fn delegations(&self, cluster: &Cluster) -> Vec<InodeId> {
         let cache = &cluster.cache;
-        let mut unvisited = cache.delegated_dirs.directories_in(self.top.directory);
-        unvisited.retain(|ino| path_upward(cluster, *ino).next() == Some(self.top));
-
+        let mut unvisited = Vec::from_iter(self.directory);
         let mut found = Vec::new();
         while let Some(ino) = unvisited.pop() {
             if cache.delegations.holds_write(ino) {

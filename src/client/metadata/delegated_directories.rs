@@ -13,7 +13,7 @@
 //! The costs: the most recent changes are lost if the client crashes, another session's access
 //! takes a recall until the directory has become idle, and the session allocates inode numbers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::limits;
 use dfs_proto::types::{Cookie, FileKind, InodeId, Name};
@@ -121,6 +121,20 @@ impl DelegatedDirectories {
     /// See [`DirectoryContents::children`]. Empty if the directory is not delegated.
     pub(crate) fn children(&self, directory: InodeId) -> Vec<InodeId> {
         self.directories.get(&directory).map(DirectoryContents::children).unwrap_or_default()
+    }
+
+    /// The files at any depth below the directory, if this table lists the whole tree.
+    pub(crate) fn files_below(&self, top: InodeId) -> Option<BTreeSet<InodeId>> {
+        let (mut unvisited, mut files) = (vec![top], BTreeSet::new());
+        while let Some(directory) = unvisited.pop() {
+            for child in self.directories.get(&directory)?.all_children()? {
+                match child.kind {
+                    FileKind::Directory => unvisited.push(child.ino),
+                    _ => _ = files.insert(child.ino),
+                }
+            }
+        }
+        Some(files)
     }
 
     /// Whether `ino` is known to be in the directory, and not to be a directory itself.

@@ -139,6 +139,12 @@ impl DirectoryContents {
         }
     }
 
+    /// All children. `None` if the names are hashed.
+    pub(super) fn all_children(&self) -> Option<impl Iterator<Item = &Child>> {
+        let Entries::Listed { names, .. } = &self.entries else { return None };
+        Some(names.values())
+    }
+
     /// Returns up to `limit` entries after the cookie, and whether they reach the end. `None` if
     /// the names are hashed.
     pub(super) fn list(&self, after: Cookie, limit: usize) -> Option<(Vec<ListedEntry>, bool)> {

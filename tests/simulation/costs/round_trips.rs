@@ -369,6 +369,9 @@ fn directory_rename_takes_few_round_trips_and_skips_unrelated_writes() {
     let sibling = cluster.add(client, job, "sibling", NewKind::Directory);
     let unrelated = [(ROOT, "a"), (job, "b"), (sibling, "c")]
         .map(|(parent, text)| cluster.add(client, parent, text, NewKind::File));
+    // With two links, a file could be anywhere.
+    cluster
+        .call(client, Call::Op(Op::Link { ino: unrelated[2], parent: sibling, name: name("d") }));
 
     // This opens the connections for uploads.
     let warm = cluster.add(client, job, "warm", NewKind::File);
