@@ -43,7 +43,10 @@ pub fn run(store: &Store, name: &str) -> Result<(), Failure> {
         choice = choose(&named, &list().map_err(failure)?, elapsed);
     };
     for session in kept {
-        note(format!("keeping {}; to evict it too, give its ID", place_text(session)));
+        note(format!(
+            "keeping {}, which has just responded; to evict it too, give its ID",
+            place_text(session)
+        ));
     }
 
     // Their leases run out together.
