@@ -25,6 +25,7 @@
 //! listing them. A client whose lease has expired drops them instead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -285,7 +286,8 @@ impl DelegationTable {
 
     /// The files for which [`Self::covered_by`] returns the directory.
     pub(crate) fn covered_in(&self, directory: InodeId) -> impl Iterator<Item = InodeId> {
-        let [first, last] = [0, u32::MAX].map(|name_hash| HashedEntry { directory, name_hash });
+        let [first, last] = [NonZeroU32::MIN, NonZeroU32::MAX]
+            .map(|name_hash| HashedEntry { directory, name_hash });
         let all = (first, InodeId(0))..=(last, InodeId(u64::MAX));
         self.covered.range(all).map(|(_, file)| *file)
     }

@@ -1,6 +1,7 @@
 //! A compact reference to a directory entry.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::num::NonZeroU32;
 
 use dfs_proto::types::{InodeId, Name};
 
@@ -8,12 +9,14 @@ use dfs_proto::types::{InodeId, Name};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HashedEntry {
     pub(crate) directory: InodeId,
-    pub(crate) name_hash: u32,
+    /// Never zero, so that an `Option` takes no extra space. Each delegation has two.
+    pub(crate) name_hash: NonZeroU32,
 }
 
 impl HashedEntry {
     pub(crate) fn new(directory: InodeId, name: &Name) -> Self {
-        HashedEntry { directory, name_hash: hash_of(directory, name) }
+        let name_hash = NonZeroU32::new(hash_of(directory, name)).unwrap_or(NonZeroU32::MIN);
+        HashedEntry { directory, name_hash }
     }
 }
 
