@@ -129,9 +129,6 @@ impl Losses {
     }
 
     fn watch(&mut self, token: Token, job: impl Fn() -> Job, request: &Request) {
-        if let Request::Write { ino, .. } = *request {
-            self.publication.on_written(ino);
-        }
         // These need no open by this process.
         if let Request::Write { ino, .. } | Request::SetAttributes { ino, .. } = *request
             && self.parents.writer(ino) == Job::UNKNOWN

@@ -432,9 +432,11 @@ impl Translator {
 
     /// Starts a writeback of mapped pages that writes only the modified ranges.
     pub(crate) fn write_back(&mut self, token: Token, handle: Handle, writeback: Writeback) {
-        self.losses.publication.on_written(writeback.ino);
         match self.check_handle(handle, writeback.ino) {
-            Ok(()) => self.parts.begin(&mut self.calls, token, writeback),
+            Ok(()) => {
+                self.losses.publication.on_written(writeback.ino);
+                self.parts.begin(&mut self.calls, token, writeback)
+            }
             Err(status) => self.calls.reply(token, Reply::Error(status)),
         }
     }

@@ -56,8 +56,9 @@ enum Action {
     /// Makes the file's content what its program wants it to be.
     Rewrite(InodeId),
     Sync(InodeId),
+    Write(InodeId),
     /// Can only tell its job about a loss.
-    WriteOrClose,
+    Close,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,8 +154,7 @@ impl Publication {
             if link.entry == entry {
                 self.damage.insert(DamagedLink { may_be_removed: true, ..link });
             } else if !is_directory && found.links <= 1 && !link.may_be_removed {
-                // The rename or link may be lost, and removing the old name would not make up for
-                // it.
+                // The new name may be lost, and removing the old one would not make up for that.
                 self.damage.insert(DamagedLink { ino: UNKNOWN, ..link });
             } else if is_directory || found.links <= 1 {
                 self.damage.remove(link);
@@ -271,6 +271,7 @@ impl Publication {
                 repaired.extend(self.damage.at(to))
             }
             (Action::Search(search), _) => self.on_searched(search, job, thread),
+            (Action::Write(ino), _) => self.on_written(ino),
             (Action::Rewrite(ino), _) => {
                 repaired.extend(self.damage.links_of(ino));
                 repaired.extend(parents.links_of(ino).flat_map(|link| self.damage.at(link.entry)));
@@ -311,11 +312,8 @@ impl Publication {
             Request::OpenDirectory { ino } if self.damage.below(ino).next().is_some() => {
                 Action::Search(Search::Listing(ino))
             }
-            Request::Write { ino, .. } | Request::Flush { ino, .. }
-                if self.damage.contains(ino) =>
-            {
-                Action::WriteOrClose
-            }
+            Request::Write { ino, .. } if self.damage.contains(ino) => Action::Write(ino),
+            Request::Flush { ino, .. } if self.damage.contains(ino) => Action::Close,
             Request::Open { ino, mode } if mode.truncate => Action::Rewrite(ino),
             Request::Open { ino, mode } if !mode.write => Action::Read(ino),
             Request::Unlink { parent, ref name }
