@@ -88,7 +88,9 @@ pub mod internal {
     pub use crate::metadata::revocations::SurvivingData;
     pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
     pub use crate::timeouts::Timeouts;
-    pub use crate::unflushed::{is_unflushed, new_changes, take_lost_inodes};
+    pub use crate::unflushed::{
+        is_creation_unflushed, is_unflushed, new_changes, take_lost_inodes,
+    };
     use crate::{Client, Error, Options};
 
     /// Like `Client::connect`, but may take a session that is reserved for mounts and commands.

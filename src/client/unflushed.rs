@@ -13,6 +13,11 @@ pub fn is_unflushed(core: &Core, ino: InodeId) -> bool {
         || core.cluster.requests.journal.last_entry_of(ino).is_some()
 }
 
+/// Whether the inode itself would be lost with this process.
+pub fn is_creation_unflushed(core: &Core, ino: InodeId) -> bool {
+    core.cluster.requests.journal.creates(ino)
+}
+
 /// Returns the inodes and causes of the `Event::DataLost` events since the last call. The caller
 /// takes over reporting them, so a later `Call::Sync` does not.
 pub fn take_lost_inodes(core: &mut Core) -> BTreeMap<InodeId, Status> {

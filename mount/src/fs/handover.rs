@@ -11,7 +11,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::internal::{are_open_files_reported, is_unflushed, new_changes, report_open_files};
+use dfs_client::internal::{
+    are_open_files_reported, is_creation_unflushed, is_unflushed, new_changes, report_open_files,
+};
 use dfs_proto::link::LinkAction;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -53,14 +55,17 @@ impl Fs {
     pub(crate) fn inherit(&mut self, now: Time, ledger: Ledger, predecessor: Predecessor) -> usize {
         let mut handles = Vec::new();
         let mut writers = Vec::new();
-        let mut unflushed = BTreeSet::new();
+        let (mut unflushed, mut established) = (BTreeSet::new(), BTreeSet::new());
         for record in ledger.records() {
             self.translator.losses.errors.inherit(record);
             match record {
                 Record::Handle(open) => handles.push(open),
-                Record::Unflushed(ino, job) => {
+                Record::Unflushed { ino, job, is_established } => {
                     unflushed.insert(ino);
                     writers.push((ino, job));
+                    if is_established {
+                        established.insert(ino);
+                    }
                 }
                 Record::Damage(link) => self.translator.losses.publication.damage.inherit(link),
                 Record::Link(link) => self.translator.losses.parents.insert(link),
@@ -79,7 +84,7 @@ impl Fs {
                 self.readers.add(open.ino, open.handle);
             }
         }
-        self.translator.on_inodes_lost(&unflushed, &unflushed, |handle| {
+        self.translator.on_inodes_lost(&unflushed, &unflushed, &established, |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });
         self.kernel_cache.inherit(now, &handles);
@@ -217,7 +222,7 @@ impl Fs {
         self.recorder.iter_mut().for_each(|it| it.sweep_now());
         self.update_ledger(now);
         self.recorder.as_ref().is_some_and(|recorder| {
-            !recorder.ledger.changes().any(|record| matches!(record, Record::Unflushed(..)))
+            !recorder.ledger.changes().any(|record| matches!(record, Record::Unflushed { .. }))
         })
     }
 
@@ -249,7 +254,8 @@ impl Fs {
 
         let written = touched.drain(..).filter(|ino| self.is_unflushed(*ino));
         for ino in written.chain(new_changes(&self.core, journal_seen).flatten().copied()) {
-            let record = Record::Unflushed(ino, self.translator.losses.parents.writer(ino));
+            let job = self.translator.losses.parents.writer(ino);
+            let record = Record::Unflushed { ino, job, is_established: self.is_established(ino) };
             if ledger.get(Key::Inode(ino)) != Some(record) {
                 self.record_links(ledger, ino);
                 ledger.insert(record);
@@ -295,7 +301,7 @@ impl Fs {
         let Some(Recorder { ledger, .. }) = self.recorder.as_deref() else { return };
         let changed = self.core.dirty_files().into_iter().chain(self.core.unflushed_inodes());
         for ino in changed.filter(|ino| is_unflushed(&self.core, *ino)) {
-            assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(..))), "{ino}");
+            assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed { .. })), "{ino}");
         }
         for key in self
             .translator
@@ -365,6 +371,12 @@ impl Fs {
         is_unflushed(&self.core, ino) || self.writebacks.has_detached(ino)
     }
 
+    /// Whether the inode keeps its name if its unflushed changes are lost. Those of a directory are
+    /// to its entries, because its own rename is never left unflushed.
+    pub(super) fn is_established(&self, ino: InodeId) -> bool {
+        !is_creation_unflushed(&self.core, ino) && self.translator.losses.parents.is_directory(ino)
+    }
+
     fn current_record(&self, key: Key, old: Option<Record>) -> Option<Record> {
         match (key, old) {
             (Key::Session(_), _) => old,
@@ -378,7 +390,7 @@ impl Fs {
                 let links = self.translator.losses.parents.links_of(ino);
                 links.map(Record::Link).find(|record| record.key() == key)
             }
-            (Key::Inode(ino), Some(Record::Unflushed(..))) if self.is_unflushed(ino) => old,
+            (Key::Inode(ino), Some(Record::Unflushed { .. })) if self.is_unflushed(ino) => old,
             _ => self.translator.losses.errors.describe(key),
         }
     }

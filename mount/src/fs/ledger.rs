@@ -56,7 +56,12 @@ pub(crate) enum Record {
     },
     Handle(OpenHandle),
     /// The inode may have buffered changes of this job.
-    Unflushed(InodeId, Job),
+    Unflushed {
+        ino: InodeId,
+        job: Job,
+        /// Whether the cluster is known to have the inode under its current name.
+        is_established: bool,
+    },
     /// Where an inode is that has buffered changes or is open for writing, or a directory above it.
     Link(Link),
     Damage(DamagedLink),
@@ -217,7 +222,7 @@ impl Ledger {
     /// The records of buffered changes and their links, in any order.
     pub fn changes(&self) -> impl Iterator<Item = Record> {
         let records = self.records.values().map(|(_, record)| *record);
-        records.filter(|record| matches!(record, Record::Unflushed(..) | Record::Link(_)))
+        records.filter(|record| matches!(record, Record::Unflushed { .. } | Record::Link(_)))
     }
 
     pub fn insert(&mut self, record: Record) {
@@ -248,14 +253,14 @@ impl Record {
 
     /// Buffered changes of an unknown program.
     pub fn unflushed(ino: InodeId) -> Record {
-        Record::Unflushed(ino, Job::UNKNOWN)
+        Record::Unflushed { ino, job: Job::UNKNOWN, is_established: false }
     }
 
     pub fn key(&self) -> Key {
         match *self {
             Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),
             Record::Handle(open) => Key::Handle(open.handle),
-            Record::Unflushed(ino, _) => Key::Inode(ino),
+            Record::Unflushed { ino, .. } => Key::Inode(ino),
             Record::Damage(link) => link.key(),
             Record::Link(Link { ino, entry, .. }) => Key::Link { ino, directory: entry.directory },
             Record::Mark(mark) => mark.key(),
@@ -266,7 +271,10 @@ impl Record {
 
     /// Whether a successor that inherits this record has a loss to report for the whole mount.
     pub fn fails_sync_of_root(&self) -> bool {
-        matches!(self, Record::Unflushed(..) | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT)))
+        matches!(
+            self,
+            Record::Unflushed { .. } | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT))
+        )
     }
 
     /// Four little-endian words: the kind, an inode, a handle or scope, and flags. A session has
@@ -281,7 +289,9 @@ impl Record {
                 let flags = (0..).zip(flags.into_iter().chain([open.is_fenced, open.has_error]));
                 [1, open.ino.0, open.handle.0, flags.map(|(bit, set)| u64::from(set) << bit).sum()]
             }
-            Record::Unflushed(ino, job) => [2, ino.0, ANYWHERE, job.0.into()],
+            Record::Unflushed { ino, job, is_established } => {
+                [2, ino.0, ANYWHERE, u64::from(job.0) | u64::from(is_established) << 32]
+            }
             Record::Damage(DamagedLink { ino, entry, job, is_directory, may_be_removed }) => {
                 let flags = u64::from(is_directory) << 8 | u64::from(may_be_removed) << 9;
                 [11 | flags | u64::from(job.0) << 32, ino.0, entry.directory.0, entry.name_hash]
@@ -322,7 +332,7 @@ impl Record {
                 is_fenced: flag(7),
                 has_error: flag(8),
             }),
-            2 => Record::Unflushed(ino, Job(flags as u32)),
+            2 => Record::Unflushed { ino, job: Job(flags as u32), is_established: flag(32) },
             3 => Record::Mark(Mark::Sync(ino)),
             4 => Record::Loss { scope: number, is_reported_outside: flag(0) },
             5 => Record::Session { token: StoredToken([ino.0, number]), cached_until: Time(flags) },
@@ -378,7 +388,7 @@ mod tests {
             ([1, 7, 9, 0b1010_1110], Record::Handle(open)),
             ([1, 7, 9, 0b1_1010_1110], Record::Handle(OpenHandle { has_error: true, ..open })),
             ([2, 7, u64::MAX, 0], Record::unflushed(ino)),
-            ([2, 7, u64::MAX, 3], Record::Unflushed(ino, job)),
+            ([2, 7, u64::MAX, 0x1_0000_0003], Record::Unflushed { ino, job, is_established: true }),
             ([0x3_0000_020b, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Damage(damaged)),
             ([3, 7, 0, 0], Record::Mark(Mark::Sync(ino))),
             ([6, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(link)),

@@ -833,7 +833,8 @@ impl Fs {
             );
         }
         Self::log_losses(&(&files | &others));
-        self.translator.on_inodes_lost(&files, &others, |handle| {
+        let established = others.iter().copied().filter(|ino| self.is_established(*ino)).collect();
+        self.translator.on_inodes_lost(&files, &others, &established, |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });
         self.sessions_lost += 1;

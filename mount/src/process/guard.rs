@@ -230,7 +230,7 @@ impl Guard<'_> {
         node_ids::set_switches(self.connection.read_header().map_or(0, |header| header.switches));
         let mut file = self.connection.ledger_file()?;
         let mut ledger = file.load().unwrap_or_default();
-        let is_unflushed = |record: &Record| matches!(record, Record::Unflushed(..));
+        let is_unflushed = |record: &Record| matches!(record, Record::Unflushed { .. });
         tracing::warn!(
             unflushed_inodes = ledger.changes().filter(is_unflushed).count(),
             "the mount process is gone; keeping its connection for `dfs-mount --replace`"

@@ -364,7 +364,8 @@ impl Translator {
     }
 
     /// Records the changes lost with a session: the data of `files`, and the directory entries or
-    /// attributes of `others`. Applications see the loss in two ways:
+    /// attributes of `others`. Of those, only the `established` ones are known to keep their names.
+    /// Applications see the loss in two ways:
     ///
     /// - I/O on open handles of `files` fails until they are closed, and so does closing a writable
     ///   one.
@@ -374,10 +375,12 @@ impl Translator {
         &mut self,
         files: &BTreeSet<InodeId>,
         others: &BTreeSet<InodeId>,
+        established: &BTreeSet<InodeId>,
         is_writable: impl Fn(Handle) -> bool,
     ) {
+        let may_be_missing = |ino| others.contains(&ino) && !established.contains(&ino);
         for &ino in files.union(others) {
-            self.losses.record_among(ino, Status::SessionGone, |ino| others.contains(&ino));
+            self.losses.record_among(ino, Status::SessionGone, may_be_missing);
         }
         for (handle, _) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
             self.locks.fence(handle, is_writable(handle));

@@ -14,7 +14,8 @@
 //! A file whose creation was lost cannot be removed. All that the mount sees of `rm -f out/data` is
 //! a lookup, and of `rm -f out/*` a listing. Such a *search* therefore counts as the removal, as
 //! does emptying the directory. A job that has had no error yet is not starting again, so it cannot
-//! end its own damage in these ways.
+//! end its own damage in these ways. A thread that has had an error also starts again by recreating
+//! a missing directory, because its search cannot be told from the lookup that `mkdir` makes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -31,7 +32,7 @@ use crate::fs::requests::{Reply, Request, Token};
 
 /// Maximum number of remembered refusals. A copy follows its refused rename at once.
 const REFUSED_MOVES_MAX: usize = 1024;
-/// Maximum number of jobs whose errors are remembered, and of those whose searches are.
+/// Maximum number of threads whose errors are remembered, and of jobs whose searches are.
 const JOBS_MAX: usize = 1024;
 
 /// What a request could do to a damaged result.
@@ -79,6 +80,7 @@ enum Creation {
 struct Attempt {
     action: Action,
     job: Job,
+    /// 0 if the thread is outside the mount's PID namespace.
     thread: u32,
     /// The path to a damaged file, as far as it has been checked.
     path: Vec<DamagedLink>,
@@ -104,8 +106,8 @@ pub(crate) struct Publication {
     pub damage: Damage,
     attempts: IdMap<Token, Attempt>,
     refused_moves: VecDeque<RefusedMove>,
-    /// The jobs that have had an error since their last loss, oldest first.
-    informed: VecDeque<Job>,
+    /// The jobs that have had an error since their last loss, with its thread. Oldest first.
+    informed: VecDeque<(Job, u32)>,
     /// Each job's searches since its last create, with the first thread that made each.
     searches: BTreeMap<Job, BTreeMap<Search, u32>>,
     /// The damaged files that have been written since.
@@ -122,7 +124,7 @@ impl Publication {
         errors: &mut PendingErrors,
     ) {
         self.rewritten.remove(&ino);
-        self.informed.retain(|job| *job != parents.writer(ino));
+        self.informed.retain(|(job, _)| *job != parents.writer(ino));
         self.searches.clear();
         for link in parents.links_of(ino).filter(|it| parents.inode_at(it.entry) == Some(ino)) {
             self.add_path(link, parents.writer(ino), &may_be_missing, parents, errors);
@@ -227,7 +229,7 @@ impl Publication {
         errors: &mut PendingErrors,
     ) {
         let job = self.attempts[&token].job;
-        let is_informed = self.informed.contains(&job);
+        let is_informed = self.is_informed(job);
         let links = self.damage.below(directory).filter(|link| is_informed || link.job != job);
         self.repair(links.collect(), errors);
     }
@@ -243,7 +245,7 @@ impl Publication {
         if let Reply::Error(Status::SessionGone | Status::RightLost | Status::Damaged) = reply
             && let Some(attempt) = self.attempts.get(&token)
         {
-            self.inform(attempt.job);
+            self.inform(attempt.job, attempt.thread);
             self.decide(token, parents, errors);
         }
         let Some(Attempt { action, job, thread, .. }) = self.attempts.remove(&token) else {
@@ -257,10 +259,14 @@ impl Publication {
         match (action, reply) {
             (_, Reply::Error(_)) | (Action::Rename { mode: RenameMode::Exchange, .. }, _) => {}
             (Action::Create { entry, kind }, Reply::Entry(new) | Reply::Created(_, new)) => {
+                // A task that has noticed nothing recreates what is missing, as `mkdir -p` does.
+                let is_continued = match kind {
+                    Creation::Directory => thread == 0 || !self.informed.contains(&(job, thread)),
+                    Creation::ContinuedFile => true,
+                    Creation::NewFile => false,
+                };
                 for link in Vec::from_iter(self.damage.at(entry)) {
-                    // A job that has noticed nothing recreates what is missing, as `mkdir -p` does.
-                    let is_continued = kind != Creation::NewFile && link.job == job;
-                    if is_continued && !link.may_be_removed {
+                    if is_continued && link.job == job && !link.may_be_removed {
                         self.damage.pass_on(link, new.ino);
                     } else if link.ino != new.ino {
                         repaired.push(link);
@@ -344,7 +350,7 @@ impl Publication {
     }
 
     fn decide(&mut self, token: Token, parents: &Parents, errors: &mut PendingErrors) -> Admission {
-        let Attempt { action, job, .. } = self.attempts[&token];
+        let Attempt { action, job, thread, .. } = self.attempts[&token];
         let obstacle = self.obstacle(action, job, parents);
         let mut refusal = None;
         let directories = self.affected_directories(action, parents);
@@ -370,19 +376,23 @@ impl Publication {
         {
             self.remember(RefusedMove { job, source, to });
             // Whoever moves a result is a later step of the job that made it.
-            self.inform(source.job);
+            self.inform(source.job, thread);
         }
-        self.inform(job);
+        self.inform(job, thread);
         self.attempts.remove(&token);
         Admission::Refuse(status)
     }
 
-    fn inform(&mut self, job: Job) {
-        self.informed.retain(|other| *other != job);
+    fn inform(&mut self, job: Job, thread: u32) {
+        self.informed.retain(|other| *other != (job, thread));
         if self.informed.len() == JOBS_MAX {
             self.informed.pop_front();
         }
-        self.informed.push_back(job);
+        self.informed.push_back((job, thread));
+    }
+
+    fn is_informed(&self, job: Job) -> bool {
+        self.informed.iter().any(|(other, _)| *other == job)
     }
 
     fn remember(&mut self, refused: RefusedMove) {
@@ -490,7 +500,7 @@ impl Publication {
     /// The links that a search could end: those that may be missing, of jobs that have had an
     /// error.
     fn searched_links(&self, search: Search) -> Vec<DamagedLink> {
-        let counts = |link: &DamagedLink| !link.may_be_removed && self.informed.contains(&link.job);
+        let counts = |link: &DamagedLink| !link.may_be_removed && self.is_informed(link.job);
         match search {
             Search::Lookup(entry) => self.damage.at(entry).filter(counts).collect(),
             Search::Listing(directory) => self.damage.below(directory).filter(counts).collect(),

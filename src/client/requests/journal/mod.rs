@@ -522,6 +522,11 @@ impl Journal {
         Some(self.first + position? as u64)
     }
 
+    /// Whether a pending entry creates the inode.
+    pub(crate) fn creates(&self, ino: InodeId) -> bool {
+        self.by_inode.get(&ino).is_some_and(|last| last.creation >= self.first)
+    }
+
     /// Whether a pending entry renames or removes the inode.
     pub(crate) fn changes_name_of(&self, ino: InodeId) -> bool {
         self.by_inode.get(&ino).is_some_and(|last| last.last_entry > last.before_write)
