@@ -183,18 +183,24 @@ impl Fs {
             Output::Event(event) => {
                 match event {
                     Event::Ready { cluster } => self.cluster = Some(cluster),
-                    Event::DataLost(_) => {
-                        self.recorder.iter_mut().for_each(|it| it.sweep_now());
-                        let lost = take_lost_inodes(&mut self.core);
-                        for (&ino, &status) in &lost {
-                            self.translator
-                                .losses
-                                .record_among(ino, status, |it| lost.contains_key(&it));
-                        }
-                    }
+                    Event::DataLost(_) => self.on_data_lost(),
                     _ => {}
                 }
                 self.outputs.push_back(FsOutput::Event(event));
+            }
+        }
+    }
+
+    /// Takes over the reporting of the changes that the cluster has refused.
+    fn on_data_lost(&mut self) {
+        self.recorder.iter_mut().for_each(|it| it.sweep_now());
+
+        let lost = take_lost_inodes(&mut self.core);
+        for (&ino, &status) in &lost {
+            self.translator.losses.record_among(ino, status, |it| lost.contains_key(&it));
+            if self.environment.is_durable {
+                let is_writable = |handle| self.shadow_pages.is_open_for_writing(handle);
+                self.translator.fail_closes(ino, status, is_writable);
             }
         }
     }

@@ -25,7 +25,7 @@ pub(super) struct HandleLocks {
     /// client may have modified the file since, so I/O on these handles fails until they are
     /// closed. The value is whether the handle is writable, in which case close(2) fails too.
     fenced: BTreeMap<Handle, bool>,
-    /// The writable handles of files that have lost mapped stores, until their next fsync.
+    /// The writable handles whose close has to report a loss, until their next fsync.
     pub close_errors: BTreeMap<Handle, Status>,
     /// The call ID of each blocking lock request, by token.
     waiting: BTreeMap<Token, CallId>,

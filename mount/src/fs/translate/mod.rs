@@ -240,9 +240,7 @@ impl Translator {
                 calls.reply(token, result.map_or_else(Reply::Error, |_| Reply::Written(length)))
             }
             Continuation::SyncClose { token, ino, handle, key } => {
-                // The loss stays pending for an fsync, because many programs ignore this error.
-                let error = result.err().or(self.losses.errors.sync_error(ino, false));
-                self.locks.flush(calls, token, ino, handle, key, error)
+                self.locks.flush(calls, token, ino, handle, key, result.err())
             }
             Continuation::Create { token, creation } => {
                 opens.on_created(calls, set_id, token, creation, result.map_err(stale_to_not_found))
@@ -397,6 +395,16 @@ impl Translator {
     ) {
         self.losses.record_in_directories(ino, status);
         self.lost_stores.insert(ino);
+        self.fail_closes(ino, status, is_writable);
+    }
+
+    /// Reports a loss when the file's current writers close it.
+    pub(crate) fn fail_closes(
+        &mut self,
+        ino: InodeId,
+        status: Status,
+        is_writable: impl Fn(Handle) -> bool,
+    ) {
         let handles = self.opens.handles.files().filter(|it| it.1 == ino && is_writable(it.0));
         self.locks.close_errors.extend(handles.map(|(handle, _)| (handle, status)));
     }
