@@ -28,6 +28,12 @@ pub fn on_visited(fs: &mut Fs, id: u64, ino: InodeId, size: u64) {
     fs.kernel_cache.on_visited(id, ino, size);
 }
 
+/// Lets the mount ask whether the threads of its slow notifications are asleep in the kernel. Must
+/// precede each [`Fs::on_deadline`].
+pub fn observe_notifiers(fs: &mut Fs, now: Time, is_blocked: impl Fn(u64) -> bool) {
+    fs.kernel_cache.observe_notifiers(now, is_blocked);
+}
+
 /// Tells the mount's client where it runs, and whether to compress.
 pub fn set_environment(fs: &mut Fs, environment: Environment) {
     fs.set_environment(environment);

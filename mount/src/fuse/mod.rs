@@ -34,6 +34,7 @@ pub(crate) mod remote;
 mod removal_watch;
 pub mod replies;
 pub mod request_limit;
+mod sender_watch;
 pub mod server;
 #[expect(unsafe_code, reason = "system calls")]
 pub(crate) mod session;

@@ -25,6 +25,7 @@ use crate::fuse::node_ids::node_id;
 use crate::fuse::own_mount::OwnMount;
 use crate::fuse::queue_watch::QueueWatch;
 use crate::fuse::removal_watch::RemovalWatch;
+use crate::fuse::sender_watch::SenderWatch;
 
 /// Maximum size of each pool. A pool grows whenever all its threads are in the kernel, so that
 /// blocked notifications do not delay those for other files.
@@ -74,6 +75,7 @@ pub struct Notifier {
     /// Waits for the request queue, and for dentry removals.
     waits: Sender<(u64, Notification)>,
     removals: Arc<RemovalWatch>,
+    senders: Arc<SenderWatch>,
     sizes: (Sender<KernelSize>, Receiver<KernelSize>),
     pub(crate) features: Features,
     pub(crate) own_mount: Option<Arc<OwnMount>>,
@@ -107,6 +109,7 @@ struct Pool {
     device: Arc<std::fs::File>,
     queue: Receiver<(u64, Notification)>,
     removals: Option<Arc<RemovalWatch>>,
+    senders: Arc<SenderWatch>,
     threads_max: usize,
     threads: AtomicUsize,
     busy: AtomicUsize,
@@ -127,7 +130,7 @@ impl Pool {
                 if let Some(removals) = &pool.removals {
                     removals.on_sending(id, pool.threads.load(SeqCst).saturating_sub(busy));
                 }
-                let result = notify(&pool.device, id, &notification);
+                let result = pool.senders.watch(id, || notify(&pool.device, id, &notification));
                 if let Some(removals) = &pool.removals {
                     removals.on_sent(id);
                 }
@@ -226,6 +229,7 @@ impl Notifier {
     ) -> io::Result<Self> {
         let device = Arc::new(std::fs::File::from(device));
         let removals = Arc::new(RemovalWatch::default());
+        let senders = Arc::new(SenderWatch::default());
         let reporter = || {
             let removals = removals.clone();
             let (device, report) = (device.clone(), Mutex::new(report.clone()));
@@ -249,8 +253,18 @@ impl Notifier {
                 false => Box::new(reporter()),
             };
             let prepare = if can_block { Pool::unshare_descriptors } else { |_: &Pool| {} };
-            let device = device.clone();
-            let pool = Pool { name, device, queue, removals, threads_max, threads, busy, complete };
+            let (device, senders) = (device.clone(), senders.clone());
+            let pool = Pool {
+                name,
+                device,
+                queue,
+                removals,
+                senders,
+                threads_max,
+                threads,
+                busy,
+                complete,
+            };
             Arc::new(pool).grow(prepare).map(|()| sender)
         };
         Ok(Notifier {
@@ -259,10 +273,16 @@ impl Notifier {
             nonblocking: start("notify-attrs", 1, false, None)?,
             waits: start("notify-waits", THREADS_MAX, false, None)?,
             removals,
+            senders,
             sizes: unbounded(),
             features: Features::default(),
             own_mount: None,
         })
+    }
+
+    /// Whether a thread has begun to send the notification, and is asleep.
+    pub(super) fn is_blocked(&self, id: u64) -> bool {
+        self.senders.is_blocked(id)
     }
 
     /// Makes the kernel look up these names again before it uses their dentries.
@@ -452,6 +472,7 @@ mod tests {
             nonblocking,
             waits,
             removals: Arc::default(),
+            senders: Arc::default(),
             sizes,
             features,
             own_mount: None,

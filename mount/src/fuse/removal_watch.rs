@@ -12,16 +12,9 @@ use dfs_proto::types::InodeId;
 
 use crate::fs::kernel_cache::REMOVAL_MARKER_WAIT_MAX;
 use crate::fuse::queue_watch::is_in_state;
+use crate::fuse::sender_watch::own_stat;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
-
-thread_local! {
-    /// A path, because the notifier threads do not share their descriptors.
-    static STAT: Arc<Path> = {
-        let thread = Path::new("/proc/thread-self");
-        thread.canonicalize().as_deref().unwrap_or(thread).join("stat").into()
-    };
-}
 
 #[derive(Clone, Debug)]
 enum Stage {
@@ -50,7 +43,7 @@ impl RemovalWatch {
 
     /// Called by the thread that is about to send a notification, which need not be a removal.
     pub fn on_sending(&self, id: u64, idle_threads: usize) {
-        let stage = Stage::Sending(STAT.with(Arc::clone));
+        let stage = Stage::Sending(own_stat());
         let mut state = self.state();
         state.removals.entry(id).and_modify(|it| it.1 = stage);
         state.is_exhausted = idle_threads == 0;

@@ -505,6 +505,9 @@ impl Machine for Server {
 
     fn on_deadline(&mut self, now: Time) {
         self.check_suspend(now);
+        if let Some(notifier) = &self.notifier {
+            internal::observe_notifiers(&mut self.fs, now, |id| notifier.is_blocked(id));
+        }
         self.fs.on_deadline(now);
     }
 

@@ -130,6 +130,8 @@ pub struct Mount {
     kernel: Kernel,
     tasks: BTreeMap<u64, Task>,
     next_task: u64,
+    /// The task that sends each notification.
+    notifiers: BTreeMap<u64, u64>,
     outputs: VecDeque<ProcessOutput>,
     /// Whether the daemon is stopped, as by SIGSTOP. The kernel keeps running.
     stopped: bool,
@@ -165,6 +167,7 @@ impl Mount {
             early_invalidations: 0,
             kill_after: None,
             kills: BTreeMap::new(),
+            notifiers: BTreeMap::new(),
             stopped: false,
             missed: Vec::new(),
             random: Random::new(seed ^ 0x6b65),
@@ -299,6 +302,10 @@ impl Mount {
 
     pub fn on_deadline(&mut self, now: Time) {
         if !self.stopped && self.fs.next_deadline() <= now {
+            let (kernel, notifiers) = (&self.kernel, &self.notifiers);
+            internal::observe_notifiers(&mut self.fs, now, |id| {
+                notifiers.get(&id).is_some_and(|task| !kernel.is_preempted(*task as u32))
+            });
             self.fs.on_deadline(now);
         }
         if let Some(delay) = self.kill_after.filter(|_| !self.stopped) {
@@ -375,6 +382,7 @@ impl Mount {
             self.kernel.0.borrow_mut().thread = id as u32;
             let Poll::Ready(outcome) = task.as_mut().poll(&mut poller) else { continue };
             self.tasks.remove(&id);
+            self.notifiers.retain(|_, task| *task != id);
             self.kernel.state(|state| state.removals.remove(&state.thread));
             self.kernel.0.borrow_mut().changes += 1;
             match outcome {
@@ -488,6 +496,7 @@ impl Mount {
             }
             KernelTask::Visit(ino, visit) => {
                 let kernel = self.kernel.clone();
+                self.notifiers.insert(id, self.next_task);
                 self.spawn(Box::pin(async move {
                     Outcome::Visited { id, ino, size: kernel.visit(ino, visit).await }
                 }));
@@ -540,6 +549,7 @@ impl Mount {
     /// Runs a notifier thread of the daemon. `send` returns whether the kernel knew the inode.
     fn notify(&mut self, id: u64, send: impl AsyncFnOnce(&Kernel) -> bool + 'static) {
         let kernel = self.kernel.clone();
+        self.notifiers.insert(id, self.next_task);
         self.spawn(Box::pin(async move {
             kernel.preempt().await;
             let is_known = send(&kernel).await;

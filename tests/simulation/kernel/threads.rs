@@ -80,6 +80,11 @@ impl Kernel {
         }))
     }
 
+    /// Whether the thread lacks only a CPU.
+    pub(super) fn is_preempted(&self, thread: u32) -> bool {
+        self.state(|state| state.timers.iter().any(|(_, sleeper)| *sleeper == thread))
+    }
+
     /// See [`Mount::delay_removals`](super::Mount::delay_removals).
     pub(super) async fn delay_removal(&self) {
         let delay = self.state(|state| match state.removal_delay.as_nanos() as u64 {

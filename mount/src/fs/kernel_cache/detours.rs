@@ -30,8 +30,9 @@ use crate::fs::requests::{KernelInvalidation, Token};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// An invalidation is divided at this check. Doing so needlessly only costs a repeated read.
 const CHECKS_TO_DIVIDE: u32 = 3;
-/// From this check on, a notification's thread is taken to be blocked rather than preempted.
-const CHECKS_TO_PRESUME: u32 = 5;
+/// A notification counts as blocked once its thread has been asleep at this many further checks in
+/// a row. A thread that merely lacks a CPU never does.
+const CHECKS_ASLEEP: u32 = 2;
 
 /// What a notification may block on.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -49,6 +50,7 @@ struct Running {
     ino: InodeId,
     need: Need,
     checks: u32,
+    checks_asleep: u32,
 }
 
 /// Each attempt of a read gets twice the time of the last, so that a slow one completes.
@@ -87,7 +89,7 @@ impl Detours {
             return true;
         };
 
-        self.running.insert(id, Running { ino, need, checks: 0 });
+        self.running.insert(id, Running { ino, need, checks: 0, checks_asleep: 0 });
         self.next_check.get_or_insert(Countdown::new(now, CHECK_INTERVAL));
         !self.divide(id, None, notifications)
     }
@@ -123,6 +125,18 @@ impl Detours {
         self.next_check.map_or(Time::NEVER, |countdown| countdown.next_check())
     }
 
+    /// Finds out, before a check, which slow notifications have a sleeping thread.
+    pub fn observe(&mut self, now: Time, is_asleep: impl Fn(u64) -> bool) {
+        let is_check_due = self.next_check.is_some_and(|mut copy| copy.is_over(now));
+        if !is_check_due {
+            return;
+        }
+
+        for (id, running) in self.running.iter_mut().filter(|it| it.1.checks >= CHECKS_TO_DIVIDE) {
+            running.checks_asleep = if is_asleep(*id) { running.checks_asleep + 1 } else { 0 };
+        }
+    }
+
     /// Divides blocked invalidations. Returns the other notifications that count as complete.
     pub fn on_deadline(
         &mut self,
@@ -144,9 +158,9 @@ impl Detours {
         let waiting = Vec::from_iter(requests.up_to(checked).filter(|it| !held.contains(it.0)));
         let mut complete = Vec::new();
         for id in slow {
-            let Running { ino, need, checks } = self.running[&id];
+            let Running { ino, need, checks_asleep, .. } = self.running[&id];
             let is_blocked =
-                checks >= CHECKS_TO_PRESUME && requests.writebacks(ino).next().is_none();
+                checks_asleep >= CHECKS_ASLEEP && requests.writebacks(ino).next().is_none();
             let mut waiting = waiting.iter().copied();
 
             let is_complete = match need {
@@ -236,5 +250,37 @@ fn empty_pages(request: &InFlight, files: &Files) -> Span {
             Span::of_bytes(end.saturating_sub(1), end)
         }
         _ => Span::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notification_without_a_cpu_never_counts_as_complete() {
+        let (ino, id, mut now) = (InodeId(5), 1, Time(1 << 40));
+        let mut requests = InFlightRequests::default();
+        requests.begin(Token::default(), 1, InFlight::Revalidate { ino });
+        let running = Running { ino, need: Need::InodeLock, checks: 0, checks_asleep: 0 };
+        let mut detours = Detours {
+            running: [(id, running)].into(),
+            next_check: Some(Countdown::new(now, CHECK_INTERVAL)),
+            ..Detours::default()
+        };
+        let (files, held, mut notifications) = Default::default();
+        let mut check = |is_asleep| {
+            let end = now + CHECK_INTERVAL;
+            let mut complete = Vec::new();
+            while now < end {
+                now = detours.next_deadline();
+                detours.observe(now, |_| is_asleep);
+                complete = detours.on_deadline(now, &files, &requests, &held, &mut notifications);
+            }
+            complete
+        };
+
+        assert!((0..100).all(|round| check(round % 2 == 0).is_empty()));
+        assert_eq!([check(true), check(true)], [vec![], vec![id]]);
     }
 }

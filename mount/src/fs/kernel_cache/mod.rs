@@ -647,6 +647,10 @@ impl KernelCache {
         self.advance(now);
     }
 
+    pub(crate) fn observe_notifiers(&mut self, now: Time, is_blocked: impl Fn(u64) -> bool) {
+        self.detours.observe(now, is_blocked);
+    }
+
     /// Handles expired timers.
     pub fn on_deadline(&mut self, now: Time, lookups: impl Fn(InodeId) -> u64) {
         self.invalidations.retry(now, |ino| !self.is_retired && lookups(ino) > 0);
