@@ -124,10 +124,15 @@ impl Tree {
         junction.is_none_or(|entry| entry == self.top)
     }
 
-    /// The write delegations that can be reached from the top through delegated directories.
+    /// The write delegations that can be reached from the top through delegated subdirectories.
     fn delegations(&self, cluster: &Cluster) -> Vec<InodeId> {
         let cache = &cluster.cache;
         let mut unvisited = Vec::from_iter(self.directory);
+        // Another session may have created the top, or looked into it.
+        if let Some(top) = self.directory.filter(|top| !cache.delegations.holds_write(*top)) {
+            unvisited = cache.delegated_dirs.directories_in(top);
+        }
+
         let mut found = Vec::new();
         while let Some(ino) = unvisited.pop() {
             if cache.delegations.holds_write(ino) {

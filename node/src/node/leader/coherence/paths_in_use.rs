@@ -13,8 +13,8 @@
 //! - A *visitor*, such as `find`, has changed nothing below the directory, and has not come back
 //!   after a change. It stops counting after many changes.
 //! - A *sweep*, such as `rm -r` or `git checkout` in a tree that another machine has made or read,
-//!   takes over that machine's directories anyway. The top of the tree may be a shared parent, as
-//! in   `rm -r jobs/old*`, so its users still count, as visitors.
+//!   takes over that machine's directories anyway. The top of the tree may be a shared parent,
+//!   as in `rm -r jobs/old*`, so its users still count, as visitors.
 //!
 //! The table is not replicated. A new leader fills it from the sessions' reclaims.
 
