@@ -8,7 +8,7 @@ use super::*;
 
 impl World {
     /// Replaces mount 0 without telling the node.
-    fn crash(&mut self) {
+    pub fn crash(&mut self) {
         self.close_links(0);
         let session = self.mounts[0].session().0 + 100;
         let config = Config { caches: true, writeback: true, ..config(session) };

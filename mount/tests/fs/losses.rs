@@ -1,5 +1,7 @@
 //! Tests which calls report lost changes.
 
+use dfs_client::internal::Environment;
+
 use super::*;
 
 pub fn make(world: &mut World, parent: InodeId, name: &str, kind: NewKind) -> InodeId {
@@ -133,7 +135,9 @@ fn recreating_a_lost_directory_does_not_hide_its_files() {
     make(world, part, "data", NewKind::File);
     world.lose_session();
 
-    assert!(create_fails(world, table));
+    // Another of the job's tasks gets the error. This one has noticed nothing.
+    let sync = Request::Sync { ino: table, handle: None, directory: true };
+    assert_ne!(world.call_as(0, Context { pid: USER.pid + 1, ..USER }, sync), Reply::Done);
     world.call(Request::Lookup { parent: table, name: "part".into() });
     let part = make(world, table, "part", NewKind::Directory);
     assert!(create_fails(world, table) && create_fails(world, table));
@@ -172,17 +176,79 @@ fn listing_ends_the_damage_of_a_missing_file_only_after_an_error() {
 
 #[test]
 fn a_job_can_start_again_after_a_failed_sync() {
+    // A script has a process for each step, and a program may have a single thread.
+    for [rm, mkdir] in [[2, 3], [USER.pid; 2]].map(|it| it.map(|pid| Context { pid, ..USER })) {
+        let world = &mut caching_world(1);
+        let job = make(world, ROOT, "job", NewKind::Directory);
+        let out = make(world, job, "out", NewKind::Directory);
+        make(world, out, "data", NewKind::File);
+        world.lose_session();
+
+        assert!(sync_fails(world, job));
+        world.call_as(0, rm, Request::Lookup { parent: job, name: "out".into() });
+        let (name, kind) = ("out".into(), NewKind::Directory);
+        let request = Request::MakeNode { parent: job, name, kind, mode: 0o755, umask: 0 };
+        let Reply::Entry(out) = world.call_as(0, mkdir, request) else { panic!("cannot mkdir") };
+
+        assert!(!create_fails(world, out.ino) && !create_fails(world, job));
+    }
+}
+
+#[test]
+fn a_job_can_start_again_after_another_machine_has_removed_its_output() {
+    for lose in [World::lose_session, World::crash] {
+        let world = &mut caching_world(2);
+        let job = make(world, ROOT, "job", NewKind::Directory);
+        let out = make(world, job, "out", NewKind::Directory);
+        assert!(!sync_fails(world, out));
+        make(world, out, "data", NewKind::File);
+        lose(world);
+
+        let rmdir = Request::RemoveDirectory { parent: job, name: "out".into() };
+        assert_eq!(world.call_as(1, USER, rmdir), Reply::Done);
+        let out = make(world, job, "out", NewKind::Directory);
+
+        assert!(!create_fails(world, out) && !create_fails(world, job));
+    }
+}
+
+#[test]
+fn a_failed_write_repairs_nothing() {
     let world = &mut caching_world(1);
-    let job = make(world, ROOT, "job", NewKind::Directory);
-    let out = make(world, job, "out", NewKind::Directory);
-    make(world, out, "data", NewKind::File);
+    let (handle, Attributes { ino, .. }) = world.create("f");
+    world.write(ino, handle, 0, b"lost", WriteKind::At);
     world.lose_session();
 
-    assert!(sync_fails(world, job));
-    let rm = Context { pid: USER.pid + 1, ..USER };
-    world.call_as(0, rm, Request::Lookup { parent: job, name: "out".into() });
-    let out = make(world, job, "out", NewKind::Directory);
-    assert!(!create_fails(world, out) && !create_fails(world, job));
+    let (bytes, kind) = (Bytes::from("more"), WriteKind::At);
+    let write = Request::Write { ino, handle, offset: 4, bytes, kind, sync: false };
+    assert_eq!(world.call(write), Reply::Error(Status::SessionGone));
+    let later = world.open(ino, false);
+    assert_eq!([world.sync(ino, later), world.sync(ino, later)], [false, true]);
+
+    assert!(create_fails(world, ROOT) && create_fails(world, ROOT));
+}
+
+#[test]
+fn durable_close_fails_only_for_descriptors_that_were_open_at_the_loss() {
+    let fail_commit = |world: &mut World| {
+        world.commit_error = Some(Status::RightLost);
+        world.run_for(Duration::from_secs(3));
+        world.commit_error = None;
+    };
+    for lose in [World::lose_session, fail_commit] {
+        let world = &mut caching_world(1);
+        let durable = Environment { is_durable: true, ..Environment::default() };
+        dfs_mount::internal::set_environment(&mut world.mounts[0], durable);
+        let (old, Attributes { ino, .. }) = world.create("f");
+        world.write(ino, old, 0, b"lost", WriteKind::At);
+        lose(world);
+
+        let new = world.open(ino, true);
+        world.write(ino, new, 0, b"again", WriteKind::At);
+        let closes = [old, new].map(|handle| world.call(Request::Flush { ino, handle, key: 1 }));
+
+        assert_eq!(closes.map(|reply| reply == Reply::Done), [false, true]);
+    }
 }
 
 #[test]

@@ -227,6 +227,9 @@ fn committed_task_is_complete_and_free_for_others() {
         let attempt = scene.make((ROOT, name("attempt")), NewKind::Directory);
         let part = scene.make((attempt, name("part")), NewKind::Directory);
         let [written, mapped] = ["a", "b"].map(|it| scene.make((part, name(it)), NewKind::File));
+        if seed % 2 == 1 {
+            scene.visit(attempt);
+        }
         scene.append(written, true);
         scene.run.program(scene.worker, async move |kernel| {
             kernel.call(stat(mapped), 1).await.unwrap();
