@@ -167,11 +167,6 @@ impl Io {
         self.now + self.timeouts.call
     }
 
-    /// Likewise, for an attempt to transfer a chunk.
-    pub(crate) fn transfer_deadline(&self) -> Time {
-        self.now + self.timeouts.transfer
-    }
-
     /// Allocates an identifier. All identifier types share one counter.
     pub(crate) fn next_id<Id: From<u64>>(&mut self) -> Id {
         self.next_id += 1;
@@ -332,7 +327,7 @@ impl Io {
         &mut self,
         tickets: impl Iterator<Item = &'a Ticket>,
     ) -> Time {
-        let timeout = self.timeouts.transfer;
+        let timeout = self.timeouts.call;
         let deadlines = tickets.filter_map(|ticket| self.links.postpone(*ticket, timeout));
         deadlines.max().unwrap_or(Time(0))
     }

@@ -12,12 +12,12 @@ use dfs_proto::wire::namespace::Op;
 /// How long a client waits without progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// For an application's call. This is `op_timeout`.
+    /// For an application's call, and for the transfer of a chunk. This is `op_timeout`.
     pub call: Duration,
     /// For an operation on a whole subtree, which all mounts must flush first.
     pub subtree: Duration,
-    /// For one attempt to transfer a chunk. A slow link needs more than the default.
-    pub transfer: Duration,
+    /// For the flush before a session ends, while the cluster responds.
+    pub last_flush: Duration,
     /// For space that is being freed. It is enough to free deleted files and recall reservations.
     pub space: Duration,
     /// For work that is optional or repeated anyway, and must not pile up during an outage.
@@ -41,7 +41,7 @@ impl Timeouts {
         Timeouts {
             call: op_timeout,
             subtree: if is_patient { op_timeout.max(limits::FLUSH_WAIT_MAX) } else { op_timeout },
-            transfer: op_timeout,
+            last_flush: op_timeout,
             space: brief,
             background: brief,
             startup: op_timeout,
@@ -52,16 +52,17 @@ impl Timeouts {
     }
 
     /// For a mount, with the `op_timeout` that was given, if any. The default is long only to
-    /// outlast outages, which neither a transfer nor the start has to.
+    /// outlast outages, which neither the start nor the end has to.
     pub fn of_mount(op_timeout: Option<Duration>) -> Self {
-        let (transfer, startup) = (limits::OP_TIMEOUT, limits::OP_TIMEOUT);
-        op_timeout.map_or(Timeouts { transfer, startup, ..Self::new(MOUNT_OP_TIMEOUT) }, Self::new)
+        let (last_flush, startup) = (limits::OP_TIMEOUT, limits::OP_TIMEOUT);
+        op_timeout
+            .map_or(Timeouts { last_flush, startup, ..Self::new(MOUNT_OP_TIMEOUT) }, Self::new)
     }
 
     /// For a mount's last flush, which waits out neither an outage nor a silent client. While the
-    /// cluster responds, a slow link still gets the time that its chunks need.
+    /// cluster responds, a timeout that was chosen for a slow link still applies.
     pub(crate) fn at_exit(self) -> Self {
-        let (call, outage) = (self.transfer, self.operator);
+        let (call, outage) = (self.last_flush, self.operator);
         Timeouts { call, outage, outwaits_silent_clients: false, ..self }
     }
 
@@ -87,8 +88,8 @@ mod tests {
     }
 
     fn seconds(timeouts: Timeouts) -> [u64; 8] {
-        let Timeouts { call, subtree, transfer, space, background, startup, .. } = timeouts;
-        [call, subtree, transfer, space, background, startup, timeouts.operator, timeouts.outage]
+        let Timeouts { call, subtree, last_flush, space, background, startup, .. } = timeouts;
+        [call, subtree, last_flush, space, background, startup, timeouts.operator, timeouts.outage]
             .map(|time| time.as_secs())
     }
 
@@ -115,7 +116,7 @@ mod tests {
                 let mut pairs = seconds(short).into_iter().zip(seconds(long));
                 assert!(pairs.all(|(short, long)| short <= long), "{short:?}, {long:?}");
                 assert!(long.outwaits_silent_clients || !short.outwaits_silent_clients);
-                assert!(short.space.max(short.transfer) <= short.call);
+                assert!(short.space.max(short.last_flush) <= short.call);
             }
         }
     }

@@ -83,9 +83,9 @@ impl Calls {
             || backlog.journal_entry.is_some_and(can_apply)
             || dirty.files().any(can_commit);
         let stalled = earlier.filter(|earlier| earlier.backlog == backlog);
-        let deadline = stalled.map_or(cluster.io.transfer_deadline(), |earlier| earlier.deadline);
-        *salvage = Some(Salvage { has_lost_locks, backlog, deadline });
         let now = cluster.now();
+        let deadline = stalled.map_or(now + cluster.io.timeouts.last_flush, |it| it.deadline);
+        *salvage = Some(Salvage { has_lost_locks, backlog, deadline });
         if is_flushing && now < deadline {
             dirty.commit_all_soon(now);
             cluster.requests.journal.flush_now(now);

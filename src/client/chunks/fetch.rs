@@ -140,7 +140,7 @@ impl Fetches {
             verifying: 0,
             definitive: true,
             calls: call.into_iter().collect(),
-            deadline: io.transfer_deadline(),
+            deadline: io.op_deadline(),
         };
         self.in_progress.insert(id, fetch);
         self.advance(io, loads, id);
@@ -257,7 +257,7 @@ impl Fetches {
             return self.end(io, loads, id, Err(status));
         }
         fetch.deadline = fetch.deadline.max(io.extend_timeouts(fetch.pending.keys()));
-        if io.now >= fetch.deadline {
+        if io.now >= fetch.deadline || fetch.awaits_only_dead_nodes(io) {
             return self.end(io, loads, id, Err(Status::TimedOut));
         }
         let check = loads.next_check(io, fetch.pending.values().copied());
@@ -333,6 +333,14 @@ impl Fetches {
 }
 
 impl Fetch {
+    /// If so, repair may have put the chunk elsewhere, which only a new layout would show.
+    fn awaits_only_dead_nodes(&self, io: &Io) -> bool {
+        self.pending.values().all(|sent| {
+            let is_live = io.map.as_ref().is_some_and(|map| map.is_live(sent.node));
+            !is_live && io.now.since(sent.at) >= io.timeouts.background
+        })
+    }
+
     fn try_next_holder(
         &mut self,
         io: &mut Io,

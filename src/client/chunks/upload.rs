@@ -127,8 +127,6 @@ struct Upload {
     /// When the next round may begin.
     retry_at: Time,
     deadline: Time,
-    /// The rest of `op_timeout`, which is spent only on nodes that do not respond.
-    spare_time: Duration,
     /// False while the upload is queued because too many bytes are in flight.
     started: bool,
     started_at: Time,
@@ -216,8 +214,7 @@ impl Uploads {
             any_failed: false,
             rounds: 0,
             retry_at: io.now,
-            deadline: io.transfer_deadline(),
-            spare_time: io.timeouts.call - io.timeouts.transfer,
+            deadline: io.op_deadline(),
             started: false,
             started_at: Time::NEVER,
         };
@@ -243,8 +240,8 @@ impl Uploads {
             self.queue.remove(&id);
             self.small_queue.remove(&id);
             let upload = self.in_progress.get_mut(&id).expect("`remove` also dequeues");
-            upload.deadline = upload.deadline.max(self.progress_at + io.timeouts.transfer);
-            if !upload.keep_waiting(io) {
+            upload.deadline = upload.deadline.max(self.progress_at + io.timeouts.call);
+            if io.now >= upload.deadline {
                 self.finish(io, loads, id, Outcome::Failed(Status::Unavailable));
                 continue;
             }
@@ -293,7 +290,7 @@ impl Uploads {
                 let bytes = if attempt.hash_only { 0 } else { upload.bytes.len() as u64 };
                 loads.outliers.on_transferred(io.now, node, bytes);
                 upload.receipts.insert(node);
-                upload.deadline = io.transfer_deadline();
+                upload.deadline = io.op_deadline();
             }
             Err(Status::UnknownChunk) if attempt.hash_only => {
                 upload.hash_only = false;
@@ -349,7 +346,7 @@ impl Uploads {
         }
         let Some(map) = &io.map else {
             // The client has not found its cluster yet. `on_map` continues the upload.
-            if !upload.keep_waiting(io) {
+            if io.now >= upload.deadline {
                 return self.end(io, loads, id, Outcome::Failed(Status::Unavailable));
             }
             return io.arm(upload.deadline, Timer::Upload(id));
@@ -415,19 +412,20 @@ impl Uploads {
         }
         // A file may ask for more replicas (`needed`) than the cluster's default, but space is
         // guaranteed only for the default. Settle for `required` replicas if the nodes are full or
-        // time is up. Background repair adds the rest later.
+        // late. Background repair adds the rest later.
+        let is_late = io.now >= io.space_deadline(upload.deadline);
         let any_full = !upload.full.is_empty();
         let is_full = upload.pending.is_empty() && any_full && !upload.any_failed;
-        if has_required && (is_full || io.now >= upload.deadline) {
+        if has_required && (is_full || is_late) {
             return self.end(io, loads, id, Outcome::Stored);
         }
         if is_full && may_ask_leader {
             return self.end(io, loads, id, Outcome::NeedsGrant);
         }
-        if io.now >= upload.deadline && any_full && upload.pending.is_empty() {
+        if is_late && any_full && upload.pending.is_empty() {
             return self.end(io, loads, id, Outcome::Failed(Status::NoSpace));
         }
-        if !upload.keep_waiting(io) {
+        if io.now >= upload.deadline {
             return self.end(io, loads, id, Outcome::Failed(Status::Unavailable));
         }
         if upload.pending.is_empty() && io.now >= upload.retry_at {
@@ -594,17 +592,6 @@ impl Uploads {
 }
 
 impl Upload {
-    /// Moves a deadline that has passed, if there is spare time. Returns false if time is up.
-    fn keep_waiting(&mut self, io: &Io) -> bool {
-        if io.now >= self.deadline {
-            let extension = self.spare_time.min(io.transfer_deadline().since(self.deadline));
-            self.spare_time -= extension;
-            self.deadline = self.deadline + extension;
-            self.started_at = io.now;
-        }
-        io.now < self.deadline
-    }
-
     /// The upload's share of the limit on bytes in flight. Small chunks are rounded up, which also
     /// limits the number of requests.
     fn window_bytes(&self) -> usize {
@@ -715,7 +702,7 @@ impl Upload {
             _ if self.is_granted => (Request::PutGranted(Needs(upload)), self.bytes.clone()),
             _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
-        let timeout = io.timeouts.transfer;
+        let timeout = io.timeouts.call;
         let kind =
             if self.is_small { TransferKind::SmallUpload } else { TransferKind::LargeUpload };
         let sent = loads.add(io, node, self.bytes.len() as u64, kind);

@@ -19,6 +19,7 @@ use crate::calls::{create, create_delegated, create_file, name, read, unlink, wr
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
 use crate::with_seeds;
+use crate::world::links::Links;
 use crate::world::network::Pid;
 use crate::world::{Death, SECOND};
 
@@ -388,6 +389,27 @@ fn longer_timeout_completes_what_a_shorter_one_does_in_an_outage() {
 
         let succeeded = calls.map(|call| scene.run.wait(call).is_ok());
         assert!(succeeded.is_sorted() && succeeded[5], "{outage}, {call_at}: {succeeded:?}");
+    }
+}
+
+#[test]
+fn a_chunk_on_a_slow_link_gets_the_whole_timeout() {
+    for op_timeout in [Some(Duration::from_secs(60)), None] {
+        let mut scene = Scene::new(1);
+        let run = &mut scene.run;
+        (run.world.caches, run.world.op_timeout) = (true, op_timeout);
+        let [writer, reader] = [3, 4].map(|client| run.start_client(client));
+        let ino = create_file(run, writer, "data");
+        let data = Bytes::from(vec![7; 1 << 20]);
+
+        // One copy takes 12.6 s.
+        run.world.network.shared = Some(Links { ns_per_byte: 12_000, ..Links::default() });
+        run.call_ok(writer, write(ino, &data));
+        run.call_ok(writer, Call::Sync { ino });
+
+        let range = ByteRange { offset: 0, length: data.len() as u64 };
+        let reply = run.call_ok(reader, Call::Read { ino, range });
+        assert!(matches!(reply, Reply::Bytes(bytes) if bytes == data));
     }
 }
 
