@@ -400,7 +400,13 @@ fn a_chunk_on_a_slow_link_gets_the_whole_timeout() {
         (run.world.caches, run.world.op_timeout) = (true, op_timeout);
         let [writer, reader] = [3, 4].map(|client| run.start_client(client));
         let ino = create_file(run, writer, "data");
-        let data = Bytes::from(vec![7; 1 << 20]);
+        // A node closes a connection whose first request takes this long, whatever the timeout.
+        for byte in 1..=8 {
+            run.call_ok(writer, write(ino, &Bytes::from(vec![byte; 1 << 20])));
+            run.call_ok(writer, Call::Sync { ino });
+        }
+        let ino = create_file(run, writer, "slow");
+        let data = Bytes::from(vec![9; 1 << 20]);
 
         // One copy takes 12.6 s.
         run.world.network.shared = Some(Links { ns_per_byte: 12_000, ..Links::default() });
