@@ -84,7 +84,7 @@ struct InodeDelegations {
     rights: Delegation,
     /// Cached only under [`CONTENT`].
     attributes: Option<Attributes>,
-    target: Option<Vec<u8>>,
+    target: Option<Box<[u8]>>,
     /// The inode's entry, if it has no other. Cached only under [`CONTENT`], which another
     /// session's rename or link recalls.
     only_entry: Option<HashedEntry>,
@@ -690,12 +690,12 @@ impl DelegationTable {
         if !self.is_valid(now, ino, CONTENT) {
             return None;
         }
-        self.held.use_mut(&ino)?.target.clone()
+        self.held.use_mut(&ino)?.target.as_deref().map(Vec::from)
     }
 
     pub(crate) fn store_target(&mut self, ino: InodeId, target: &[u8]) {
         if let Some(held) = self.held.get_mut(&ino).filter(|held| held.rights.intersects(CONTENT)) {
-            held.target = Some(target.to_vec());
+            held.target = Some(target.into());
         }
     }
 
