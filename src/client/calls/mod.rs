@@ -934,13 +934,14 @@ impl Calls {
         }
     }
 
-    /// Gives up idle write delegations after each renewal.
+    /// Gives up idle write and lock delegations after each renewal.
     pub(crate) fn on_renewed(&mut self, cluster: &mut Cluster) {
         self.data.locks.publish_long_held(cluster);
         self.data.report_recall_progress(cluster);
         for ino in self.data.return_idle_delegations(cluster) {
             self.return_write_delegation(cluster, ino);
         }
+        self.data.locks.return_idle_delegations(cluster);
     }
 
     // --- locks

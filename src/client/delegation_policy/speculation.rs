@@ -29,7 +29,8 @@ use crate::ids::CallId;
 
 /// Two changes within this time justify a request.
 pub(crate) const WINDOW: Duration = Duration::from_secs(2);
-/// Idle time after which a delegation is returned. An open file counts like a directory.
+/// Idle time after which a delegation is returned. An open or locked file counts like a
+/// directory.
 pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
 

@@ -1,6 +1,8 @@
 //! Decides when a file's shared locks are worth a lock delegation. Releasing a few through the
 //! cluster earns one. The number doubles whenever one is refused, or recalled before it pays off.
 
+use dfs_proto::time::Time;
+
 /// The range of the number of unlocks that earn a delegation.
 const PRICE_MIN: u32 = 4;
 const PRICE_MAX: u32 = 4096;
@@ -14,11 +16,12 @@ pub(super) struct Demand {
     /// Local grants if `is_active`. Otherwise, unlocks since the last exclusive request.
     count: u32,
     price: u32,
+    last_used: Time,
 }
 
 impl Demand {
     pub(super) fn new() -> Self {
-        Demand { is_active: false, count: 0, price: PRICE_MIN }
+        Demand { is_active: false, count: 0, price: PRICE_MIN, last_used: Time(0) }
     }
 
     /// Whether the delegation is requested or held, and is not being returned.
@@ -26,8 +29,13 @@ impl Demand {
         self.is_active
     }
 
+    pub(super) fn is_unused_since(&self, time: Time) -> bool {
+        self.is_active && self.last_used <= time
+    }
+
     /// Counts an unlock through the cluster. Returns whether to request the delegation now.
-    pub(super) fn earns_delegation(&mut self) -> bool {
+    pub(super) fn earns_delegation(&mut self, now: Time) -> bool {
+        self.last_used = now;
         self.count = self.count.saturating_add(1);
         let is_earned = self.count >= self.price;
         if is_earned {
@@ -36,7 +44,8 @@ impl Demand {
         is_earned
     }
 
-    pub(super) fn on_granted_locally(&mut self) {
+    pub(super) fn on_granted_locally(&mut self, now: Time) {
+        self.last_used = now;
         self.count = self.count.saturating_add(u32::from(self.is_active));
     }
 

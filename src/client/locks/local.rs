@@ -46,7 +46,7 @@ impl Locks {
                 cluster.cache.delegations.mark_used(ino);
                 cluster.policy.speculation.on_locked(cluster.io.now, ino);
                 cluster.policy.backoff.on_local_lock(ino);
-                self.on_granted_locally(ino, lock.kind);
+                self.on_granted_locally(cluster.io.now, ino, lock.kind);
                 return LocalOutcome::Done(Ok(()));
             }
             Attempt::Blocked if lock.wait == LockWait::Never => {

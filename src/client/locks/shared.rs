@@ -6,7 +6,8 @@
 //! ends silently with the lease, and the locks granted under it would be lost in every outage.
 //!
 //! When the delegation is in the way of a request, the leader recalls it. The session then
-//! publishes its local locks, and unlocks the delegation afterwards.
+//! publishes its local locks, and unlocks the delegation afterwards. It does the same with an idle
+//! delegation, for which writers would have to wait if this machine vanished.
 
 use std::collections::VecDeque;
 
@@ -21,6 +22,7 @@ use super::demand::Demand;
 use super::{LockRequest, Locks, OwnerKey};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
+use crate::delegation_policy::speculation::UNUSED_DIRECTORY;
 
 /// Maximum number of files whose use is counted, and so of delegations.
 const FILES_MAX: usize = 4096;
@@ -46,9 +48,9 @@ impl Locks {
             && !cluster.write_state(ino).is_ending()
     }
 
-    pub(super) fn on_granted_locally(&mut self, ino: InodeId, kind: LockKind) {
+    pub(super) fn on_granted_locally(&mut self, now: Time, ino: InodeId, kind: LockKind) {
         if let Some(demand) = self.shared.use_mut(&(ino, kind)) {
-            demand.on_granted_locally();
+            demand.on_granted_locally(now);
         }
     }
 
@@ -68,7 +70,7 @@ impl Locks {
             && !self.owners.contains_key(&OwnerKey::delegation(ino, kind))
             && self.granted_count + self.delegated.count() < limits::LOCKS_PER_SESSION_MAX / 2;
         let demand = self.shared.use_or_insert((ino, kind), Demand::new);
-        if may_request && demand.earns_delegation() {
+        if may_request && demand.earns_delegation(cluster.now()) {
             self.set_delegation(cluster, ino, kind, Some(LockMode::Shared));
         }
         if self.shared.len() > FILES_MAX
@@ -95,6 +97,17 @@ impl Locks {
     ) {
         if self.shared.get_mut(&(ino, kind)).is_some_and(Demand::deactivate) {
             self.publish_and_unlock(cluster, ino, kind);
+        }
+    }
+
+    /// Returns the delegations that have not been used for a while, or since a sync.
+    pub(crate) fn return_idle_delegations(&mut self, cluster: &mut Cluster) {
+        let synced = cluster.policy.sync_points.current.time;
+        let idle_since = synced.max(cluster.now() - UNUSED_DIRECTORY);
+        let idle = self.shared.select(|demand| demand.is_unused_since(idle_since));
+
+        for (ino, kind) in Vec::from_iter(idle.map(|(key, _)| key)) {
+            self.return_delegation(cluster, ino, kind);
         }
     }
 

@@ -56,7 +56,7 @@ pub(super) fn stat(ino: InodeId) -> Call {
     Call::Query(Query::Attributes { ino })
 }
 
-fn flock(ino: InodeId, mode: Option<LockMode>, wait: LockWait) -> Call {
+pub(super) fn flock(ino: InodeId, mode: Option<LockMode>, wait: LockWait) -> Call {
     let lock =
         SetLock { kind: LockKind::Flock, key: 1, range: LockRange::WHOLE, mode, wait, pid: 1 };
     Call::Lock { ino, lock }

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use dfs_client::Call;
 use dfs_proto::level::Level;
+use dfs_proto::posix::locks::LockMode;
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, Name, ROOT};
-use dfs_proto::wire::namespace::{NewKind, Op, Query, RenameMode, WriteAt};
+use dfs_proto::wire::namespace::{LockWait, NewKind, Op, Query, RenameMode, WriteAt};
 
-use super::patience::{quiet_plan, stat};
+use super::patience::{flock, quiet_plan, stat};
 use crate::calls::{create, name, read, rename, write};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
@@ -298,6 +299,38 @@ fn idle_open_file_blocks_nobody() {
 
     scene.run.run_for(15 * SECOND);
     scene.vanish_before(scene.lookups_below(scene.top));
+}
+
+#[test]
+fn reader_that_has_finished_blocks_no_writer() {
+    for syncs in [true, false] {
+        let mut scene = Scene::new(1, false);
+        let (run, worker) = (&mut scene.run, scene.worker);
+        let ino = run.create(scene.other, scene.top, "database", NewKind::File);
+        run.run_for(15 * SECOND);
+        run.program(worker, async move |kernel| {
+            kernel.call(stat(ino), 1).await.unwrap();
+            let file = kernel.open(ino, libc::O_RDONLY).await.unwrap();
+            for mode in [Some(LockMode::Shared), None].repeat(10) {
+                let Call::Lock { lock, .. } = flock(ino, mode, LockWait::Always) else { panic!() };
+                kernel.set_lock(file, lock).await.unwrap();
+            }
+            kernel.close(file).await.unwrap();
+        });
+        let session = run.world.session_of(worker).unwrap();
+        assert_eq!(run.namespace().lock_count(session), 1, "it has no lock delegation");
+
+        if syncs {
+            run.program(worker, async move |kernel| {
+                kernel.sync_and_close(kernel.open_directory(ROOT).await.unwrap()).await.unwrap()
+            });
+        }
+        run.run_for(if syncs { 2 * SECOND } else { 12 * SECOND });
+
+        let writer = scene.other;
+        scene.run.call_ok(writer, Call::Open { ino });
+        scene.vanish_before([flock(ino, Some(LockMode::Exclusive), LockWait::Always)]);
+    }
 }
 
 #[test]
