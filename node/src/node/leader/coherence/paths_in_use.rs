@@ -14,7 +14,8 @@
 //!   after a change. It stops counting after many changes.
 //! - A *sweep*, such as `rm -r` or `git checkout` in a tree that another machine has made or read,
 //!   takes over that machine's directories anyway. The top of the tree may be a shared parent,
-//!   as in `rm -r jobs/old*`, so its users still count, as visitors.
+//!   as in `rm -r jobs/old*`, so its users still count, as visitors. Below the top, a sweep takes
+//!   only the subtrees in which it has changed something, because it also acquires by prediction.
 //!
 //! The table is not replicated. A new leader fills it from the sessions' reclaims.
 
@@ -73,6 +74,40 @@ struct Sweep {
     taken: BTreeSet<InodeId>,
     /// The directories other than the root that contain all those taken, innermost first.
     common_path: Vec<InodeId>,
+    /// The directories that its latest request has changed, and those above them.
+    changed_paths: BTreeSet<InodeId>,
+}
+
+impl Sweep {
+    /// How far the directory is below the top. `None` if it is not part of the sweep.
+    fn depth_of(&self, namespace: &Namespace, directory: InodeId) -> Option<usize> {
+        let top = self.common_path.first()?;
+        let depth = namespace.path_to_root(directory).position(|above| above == *top)?;
+        let subtree = namespace.path_to_root(directory).take(depth).last();
+        subtree.is_none_or(|it| self.changed_paths.contains(&it)).then_some(depth)
+    }
+
+    fn on_applied(&mut self, namespace: &Namespace, op: &Op) {
+        let mut changed = BTreeSet::new();
+        if let Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) = op {
+            for step in &batch.steps {
+                changed.extend(step.change.directories());
+                if let Change::SetAttributes { ino, .. } = step.change {
+                    changed.insert(ino);
+                }
+            }
+        } else {
+            let footprint = op.footprint();
+            changed.extend(footprint.directories().chain(footprint.changed));
+        }
+
+        // Files and removed directories have no path.
+        changed.retain(|ino| namespace.path_to_root(*ino).nth(1).is_some());
+        if !changed.is_empty() {
+            let paths = changed.into_iter().flat_map(|ino| namespace.path_to_root(ino));
+            self.changed_paths = paths.collect();
+        }
+    }
 }
 
 /// The users of each directory.
@@ -104,8 +139,7 @@ impl PathsInUse {
         };
         let sweep = self.sweeps.get(&session).filter(|it| it.taken.len() == SWEEP_DIRECTORIES);
         let depth_in_sweep = |user: &User| {
-            let top = sweep.filter(|it| user.last_seen < it.began)?.common_path.first()?;
-            namespace.path_to_root(directory).position(|above| above == *top)
+            sweep.filter(|it| user.last_seen < it.began)?.depth_of(namespace, directory)
         };
 
         let others = self.other_users(namespace, session, directory);
@@ -180,6 +214,9 @@ impl PathsInUse {
             _ => {}
         }
 
+        if let Some(sweep) = self.sweeps.get_mut(&session) {
+            sweep.on_applied(namespace, op);
+        }
         for directory in op.footprint().directories() {
             self.on_use(now, namespace, session, directory);
             for user in self.users.get_mut(&directory).into_iter().flatten() {
@@ -385,6 +422,9 @@ mod tests {
             let leaf = scene.world.directory(inner, "leaf");
             scene.paths.on_use(START, &scene.world.namespace, SESSION, leaf);
             scene.paths.extend_sweep(now, &scene.world.namespace, WRITER, leaf);
+            assert!(scene.denies(now, WRITER, inner), "the sweep has only predicted this subtree");
+
+            scene.change(now, leaf, 1);
             assert_eq!(scene.denies(now, WRITER, inner), count < SWEEP_DIRECTORIES);
         }
         assert!(scene.denies(now, WRITER, own));
