@@ -53,14 +53,18 @@ pub fn move_entry(
     name: &str,
     to_parent: InodeId,
 ) -> Reply {
-    world.call(Request::Rename {
-        from_parent,
-        from_name: name.into(),
-        to_parent,
-        to_name: name.into(),
+    world.call(rename((from_parent, name), (to_parent, name)))
+}
+
+fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Request {
+    Request::Rename {
+        from_parent: from.0,
+        from_name: from.1.into(),
+        to_parent: to.0,
+        to_name: to.1.into(),
         mode: dfs_proto::wire::namespace::RenameMode::Replace,
         leaves_whiteout: false,
-    })
+    }
 }
 
 #[test]
@@ -146,16 +150,57 @@ fn recreating_a_lost_directory_does_not_hide_its_files() {
 }
 
 #[test]
-fn a_refused_job_can_remove_a_file_that_is_missing() {
+fn a_job_can_remove_a_file_that_is_missing_but_still_gets_an_error() {
+    for removes_first in [true, false] {
+        let world = &mut caching_world(1);
+        let out = make(world, ROOT, "out", NewKind::Directory);
+        make(world, out, "data", NewKind::File);
+        world.lose_session();
+
+        if !removes_first {
+            assert!(create_fails(world, out) && create_fails(world, out));
+        }
+        assert_eq!(world.call(Request::Lookup { parent: out, name: "data".into() }), Reply::Absent);
+
+        assert_eq!([create_fails(world, out), create_fails(world, out)], [removes_first, false]);
+    }
+}
+
+#[test]
+fn a_job_can_replace_a_damaged_file_by_a_rename() {
+    for (name, permissions) in [("f.tmp", 0o644), (".f.Xa93Bq", 0o600)] {
+        let world = &mut caching_world(1);
+        let out = make(world, ROOT, "out", NewKind::Directory);
+        buffer_write(world, out);
+        world.lose_session();
+
+        let mode = OpenMode { write: true, exclusive: true, ..OpenMode::default() };
+        let create =
+            Request::Create { parent: out, name: name.into(), permissions, umask: 0, mode };
+        let rename_to = |target| rename((out, name), (out, target));
+        let requests = [create.clone(), create, rename_to("_SUCCESS"), rename_to("f")];
+        let failures = requests.map(|request| matches!(world.call(request), Reply::Error(_)));
+
+        assert_eq!(failures, [true, false, true, false]);
+        assert!(!create_fails(world, out));
+    }
+}
+
+#[test]
+fn missing_files_stop_other_jobs_only_until_their_own_has_failed() {
     let world = &mut caching_world(1);
-    let out = make(world, ROOT, "out", NewKind::Directory);
-    make(world, out, "data", NewKind::File);
+    let [out, done] = ["out", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));
+    assert!(!sync_fails(world, ROOT));
+    make(world, out, "missing", NewKind::File);
     world.lose_session();
 
-    for is_first in [true, false] {
-        assert_eq!(world.call(Request::Lookup { parent: out, name: "data".into() }), Reply::Absent);
-        assert_eq!([create_fails(world, out), create_fails(world, out)], [is_first; 2]);
-    }
+    let move_fails = |world: &mut World, uid| {
+        world.call_as(0, Context { uid, ..USER }, rename((ROOT, "out"), (done, "out")))
+            != Reply::Done
+    };
+    let failures = [1, 1, 2, USER.uid, USER.uid, 3].map(|uid| move_fails(world, uid));
+
+    assert_eq!(failures, [true, true, true, true, true, false]);
 }
 
 #[test]

@@ -9,13 +9,18 @@
 //!   damage is deeper. Any other job may be a later step or unrelated, so one such call fails.
 //!
 //! The damage ends when the file is removed, replaced, emptied, or written and synced. Other
-//! mounts' removals are noticed by checking the path to a damaged file before each refusal.
+//! mounts' removals are noticed by checking the path to a damaged file before each refusal. A
+//! temporary file is no marker, and fails only once, so that a job can replace a file by a rename.
 //!
 //! A file whose creation was lost cannot be removed. All that the mount sees of `rm -f out/data` is
 //! a lookup, and of `rm -f out/*` a listing. Such a *search* therefore counts as the removal, as
 //! does emptying the directory. A job that has had no error yet is not starting again, so it cannot
-//! end its own damage in these ways. A thread that has had an error also starts again by recreating
-//! a missing directory, because its search cannot be told from the lookup that `mkdir` makes.
+//! end its own damage in these ways. Two cases show no search at all:
+//!
+//! - A thread that has had an error starts again by recreating a missing directory. Its search
+//!   cannot be told from the lookup that `mkdir` makes.
+//! - Once a job has had an error itself, its missing files do not stop another job's rename. They
+//!   may have been cleaned up on another machine.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -72,6 +77,8 @@ enum Search {
 enum Creation {
     Directory,
     NewFile,
+    /// Its name contains "tmp", or it is created as by mkstemp(3).
+    TemporaryFile,
     /// Without `O_TRUNC` or `O_EXCL`, the program may expect what it has written before.
     ContinuedFile,
 }
@@ -108,7 +115,7 @@ pub(crate) struct Publication {
     refused_moves: VecDeque<RefusedMove>,
     /// The jobs that have had an error since their last loss, with its thread. Oldest first.
     informed: VecDeque<(Job, u32)>,
-    /// Each job's searches since its last create, with the first thread that made each.
+    /// Each job's searches that have not been applied yet, with the first thread that made each.
     searches: BTreeMap<Job, BTreeMap<Search, u32>>,
     /// The damaged files that have been written since.
     rewritten: BTreeSet<InodeId>,
@@ -195,18 +202,22 @@ impl Publication {
         parents: &Parents,
         errors: &mut PendingErrors,
     ) -> Admission {
-        let path = &mut self.attempts.get_mut(&token).expect("it is in progress").path;
+        let Attempt { action, job, ref path, .. } = self.attempts[&token];
         let link = *path.last().expect("a link was checked");
         if self.damage.get(link.entry, link.job) != Some(link) {
             return self.admit(token, parents, errors);
         }
 
+        let is_moved = matches!(action, Action::Rename { from, .. } if from == path[0].entry);
+        let is_moved_by_later_job = is_moved && job != link.job && self.has_failed(link.job);
         let next = self.damage.of_job(link.ino, link.job).next();
         match next {
-            _ if !exists && link.may_be_removed => self.repair(vec![link], errors),
+            _ if !exists && (link.may_be_removed || is_moved_by_later_job) => {
+                self.repair(vec![link], errors)
+            }
             // Outdated links can form a cycle.
             Some(next) if exists && !path.contains(&next) => {
-                path.push(next);
+                self.attempts.get_mut(&token).expect("it is in progress").path.push(next);
                 return Admission::Check(next.ino);
             }
             // The directory lacks nothing, but the lost change is still reported once.
@@ -263,7 +274,7 @@ impl Publication {
                 let is_continued = match kind {
                     Creation::Directory => thread == 0 || !self.informed.contains(&(job, thread)),
                     Creation::ContinuedFile => true,
-                    Creation::NewFile => false,
+                    Creation::NewFile | Creation::TemporaryFile => false,
                 };
                 for link in Vec::from_iter(self.damage.at(entry)) {
                     if is_continued && link.job == job && !link.may_be_removed {
@@ -289,9 +300,15 @@ impl Publication {
 
     fn action_of(&self, request: &Request) -> Option<Action> {
         Some(match *request {
-            Request::Create { parent, ref name, mode, .. } => {
-                let is_new = mode.truncate || mode.exclusive;
-                let kind = if is_new { Creation::NewFile } else { Creation::ContinuedFile };
+            Request::Create { parent, ref name, mode, permissions, .. } => {
+                let is_mkstemp = mode.exclusive && permissions & 0o777 == 0o600;
+                let kind = if !mode.truncate && !mode.exclusive {
+                    Creation::ContinuedFile
+                } else if is_mkstemp || name.windows(3).any(|part| part == b"tmp") {
+                    Creation::TemporaryFile
+                } else {
+                    Creation::NewFile
+                };
                 Action::Create { entry: Entry::new(parent, name), kind }
             }
             Request::MakeNode { parent, ref name, ref kind, .. } => {
@@ -375,8 +392,6 @@ impl Publication {
             (action, obstacle)
         {
             self.remember(RefusedMove { job, source, to });
-            // Whoever moves a result is a later step of the job that made it.
-            self.inform(source.job, thread);
         }
         self.inform(job, thread);
         self.attempts.remove(&token);
@@ -391,8 +406,15 @@ impl Publication {
         self.informed.push_back((job, thread));
     }
 
-    fn is_informed(&self, job: Job) -> bool {
+    fn has_failed(&self, job: Job) -> bool {
         self.informed.iter().any(|(other, _)| *other == job)
+    }
+
+    /// Whoever has tried to move a job's result is a later step of that job.
+    fn is_informed(&self, job: Job) -> bool {
+        let mut sources = self.refused_moves.iter().map(|refused| refused.source);
+        self.has_failed(job)
+            || sources.any(|it| it.job == job && self.damage.get(it.entry, job).is_some())
     }
 
     fn remember(&mut self, refused: RefusedMove) {
@@ -422,7 +444,10 @@ impl Publication {
             Action::Read(ino) => link_of(ino).filter(|_| refused.next().is_some()),
             _ => None,
         };
-        if moved.is_some() || names_directory(action, parents) || self.replaces_damage(action) {
+        let is_temporary = matches!(action, Action::Create { kind: Creation::TemporaryFile, .. });
+        let may_be_marker =
+            !is_temporary && !names_directory(action, parents) && !self.replaces_damage(action);
+        if moved.is_some() || !may_be_marker {
             return moved;
         }
 
@@ -487,7 +512,7 @@ impl Publication {
     }
 
     fn on_searched(&mut self, search: Search, job: Job, thread: u32) {
-        if self.searched_links(search).is_empty() {
+        if self.searched_links(search).is_empty() && !self.is_early_lookup(search) {
             return;
         }
 
@@ -505,6 +530,13 @@ impl Publication {
             Search::Lookup(entry) => self.damage.at(entry).filter(counts).collect(),
             Search::Listing(directory) => self.damage.below(directory).filter(counts).collect(),
         }
+    }
+
+    /// Whether the search is for a missing file whose job has had no error yet. It counts after
+    /// that error, because a job does not look for a temporary file again.
+    fn is_early_lookup(&self, search: Search) -> bool {
+        let Search::Lookup(entry) = search else { return false };
+        self.damage.at(entry).any(|link| !link.may_be_removed && !self.is_informed(link.job))
     }
 
     /// Only a job's next call shows whether it has searched in order to start again.
@@ -529,6 +561,9 @@ impl Publication {
             }
             for link in self.searched_links(search) {
                 self.damage.insert(DamagedLink { may_be_removed: true, ..link });
+            }
+            if self.is_early_lookup(search) {
+                self.searches.entry(job).or_default().insert(search, searcher);
             }
         }
     }
