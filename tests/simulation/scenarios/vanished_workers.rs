@@ -10,9 +10,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use dfs_client::Call;
 use dfs_proto::level::Level;
-use dfs_proto::posix::locks::LockMode;
+use dfs_proto::posix::locks::{LockKind, LockMode};
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, Name, ROOT};
+use dfs_proto::wire::internal::LOCK_DELEGATION_KEY;
 use dfs_proto::wire::namespace::{LockWait, NewKind, Op, Query, RenameMode, WriteAt};
 
 use super::patience::{flock, quiet_plan, stat};
@@ -317,8 +318,8 @@ fn reader_that_has_finished_blocks_no_writer() {
             }
             kernel.close(file).await.unwrap();
         });
-        let session = run.world.session_of(worker).unwrap();
-        assert_eq!(run.namespace().lock_count(session), 1, "it has no lock delegation");
+        let client = run.world.mount(worker).client();
+        assert!(client.holds_lock(ino, LockKind::Flock, LOCK_DELEGATION_KEY));
 
         if syncs {
             run.program(worker, async move |kernel| {
