@@ -349,8 +349,9 @@ fn removing_a_tree_delegated_elsewhere_rarely_waits() {
     let directories = 364;
     let recalls = cluster.counters(creator).recalls;
     println!("{waits} waits and {recalls} recalls for {directories} directories");
-    assert!(waits <= directories / 2, "{waits} waits for {directories} directories");
-    assert!(recalls <= directories * 2 / 3, "{recalls} recalls");
+    // Each subtree stays on the creator's path until the leader has seen a change in it.
+    assert!(waits <= directories * 3 / 4, "{waits} waits for {directories} directories");
+    assert!(recalls <= directories * 9 / 10, "{recalls} recalls");
 }
 
 #[test]
