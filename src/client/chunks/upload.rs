@@ -422,7 +422,7 @@ impl Uploads {
         if is_full && may_ask_leader {
             return self.end(io, loads, id, Outcome::NeedsGrant);
         }
-        if is_late && any_full && upload.pending.is_empty() {
+        if io.now >= upload.deadline && any_full && upload.pending.is_empty() {
             return self.end(io, loads, id, Outcome::Failed(Status::NoSpace));
         }
         if io.now >= upload.deadline {
