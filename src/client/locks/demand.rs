@@ -58,4 +58,9 @@ impl Demand {
         self.count = 0;
         std::mem::take(&mut self.is_active)
     }
+
+    /// Stops using an idle delegation. Nobody has had to recall it, so its price stays.
+    pub(super) fn expire(&mut self) {
+        (self.is_active, self.count) = (false, 0);
+    }
 }

@@ -107,7 +107,8 @@ impl Locks {
         let idle = self.shared.select(|demand| demand.is_unused_since(idle_since));
 
         for (ino, kind) in Vec::from_iter(idle.map(|(key, _)| key)) {
-            self.return_delegation(cluster, ino, kind);
+            self.shared.get_mut(&(ino, kind)).expect("it was just selected").expire();
+            self.publish_and_unlock(cluster, ino, kind);
         }
     }
 
