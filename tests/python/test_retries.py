@@ -133,6 +133,10 @@ def test_failed_files_raise_and_keep_no_space(cluster: dfs.LocalCluster) -> None
 
 
 def test_dropped_compressor_is_flushed_at_once(fs: dfs.FileSystem) -> None:
+    # If an earlier test's garbage raised in a finalizer now, pytest would keep the interrupted
+    # frames, and with them the file.
+    gc.collect()
+
     file = fs.open("/a.gz", "wb", compression="infer")
     assert isinstance(file, gzip.GzipFile) and file.write(b"data")
     del file
