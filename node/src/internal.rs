@@ -46,6 +46,11 @@ pub fn may_buffer(namespace: &Namespace, session: SessionId, ino: InodeId) -> bo
     namespace.may_buffer(session, ino)
 }
 
+/// Whether the session has the file's write delegation, or an exclusive store claim.
+pub fn excludes_others(namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
+    [namespace.writer(ino), namespace.exclusive_claimant(ino)].contains(&Some(session))
+}
+
 /// Whether the store's replica takes more memory than the namespace charges for it.
 pub fn exceeds_charge(chunks: &ChunkStore, namespace: &Namespace, hash: &ChunkHash) -> bool {
     chunks.stored(hash).is_some_and(|stored| {

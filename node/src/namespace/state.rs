@@ -98,6 +98,8 @@ pub(super) struct Header {
     /// The number of each store claim; see `ops/store_claims.rs`.
     pub(super) store_claims: Since<29, BTreeMap<(InodeId, SessionId), u64>>,
     pub(super) mount_risks: Since<30, MountRisks>,
+    /// The files whose only store claim is exclusive.
+    pub(super) exclusive_claims: Since<30, BTreeSet<InodeId>>,
 }
 
 impl Header {

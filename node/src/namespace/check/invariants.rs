@@ -31,6 +31,9 @@ impl Namespace {
         for session in self.mount_risks().sessions() {
             assert!(self.session(session).is_some(), "an ended session has a risk report");
         }
+        for &ino in &self.header.exclusive_claims.0 {
+            assert_eq!(self.store_claimants(ino).count(), 1, "an exclusive claim is shared");
+        }
         check(self);
     }
 }

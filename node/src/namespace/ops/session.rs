@@ -125,7 +125,7 @@ impl Namespace {
         }
         self.release_delegations(id);
         self.release_credit(id);
-        self.header.store_claims.0.retain(|(_, session), _| *session != id);
+        self.drop_store_claims(id);
         self.clear_revocations(id);
         self.header.revoke_delays.0.remove(&id);
         self.header.reconnecting.0.remove(&id);

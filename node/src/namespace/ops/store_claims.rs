@@ -3,7 +3,7 @@
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::store_claims::StoreClaim;
+use dfs_proto::wire::internal::store_claims::{EXCLUSIVE_CLAIMS_SINCE, StoreClaim};
 use dfs_proto::wire::namespace::OpReply;
 
 use crate::namespace::state::Namespace;
@@ -33,6 +33,10 @@ impl Namespace {
         self.store_claimants(ino).any(|other| other != session)
     }
 
+    pub(crate) fn exclusive_claimant(&self, ino: InodeId) -> Option<SessionId> {
+        self.store_claimants(ino).next().filter(|_| self.header.exclusive_claims.0.contains(&ino))
+    }
+
     /// Whether the session may have changes to the inode that are not in the log.
     pub(crate) fn may_buffer(&self, session: SessionId, ino: InodeId) -> bool {
         self.writer(ino) == Some(session) || self.has_store_claim(session, ino)
@@ -52,6 +56,12 @@ impl Namespace {
 
         let latest = self.header.store_claims.0.entry((ino, session)).or_default();
         *latest = number.max(*latest);
+
+        let is_sole_writer =
+            self.writer(ino) == Some(session) && !self.is_claimed_by_other(session, ino);
+        if is_sole_writer && self.level() >= EXCLUSIVE_CLAIMS_SINCE {
+            self.header.exclusive_claims.0.insert(ino);
+        }
         Ok(OpReply::Done)
     }
 
@@ -69,12 +79,25 @@ impl Namespace {
 
     /// Returns whether the session had the claim.
     pub(super) fn drop_store_claim(&mut self, session: SessionId, ino: InodeId) -> bool {
-        self.header.store_claims.0.remove(&(ino, session)).is_some()
+        let had_claim = self.header.store_claims.0.remove(&(ino, session)).is_some();
+        if had_claim {
+            self.header.exclusive_claims.0.remove(&ino);
+        }
+        had_claim
+    }
+
+    pub(super) fn drop_store_claims(&mut self, session: SessionId) {
+        let own = self.store_claims().filter(|(_, claimant)| *claimant == session);
+        for (ino, _) in Vec::from_iter(own) {
+            self.drop_store_claim(session, ino);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::wire::namespace::Op;
+
     use super::*;
     use crate::namespace::tests::{SESSION, World};
 
@@ -98,6 +121,23 @@ mod tests {
 
         namespace.release_stores(SESSION, new);
         assert!(!namespace.has_store_claim(SESSION, ino));
+    }
+
+    #[test]
+    fn the_claim_of_a_writer_is_exclusive_until_its_release() {
+        let (mut world, ino) = world_with_file();
+        let claim = StoreClaim { ino, number: 1 };
+        world.namespace.claim_stores(SESSION, claim).unwrap();
+        assert_eq!(world.namespace.exclusive_claimant(ino), None);
+
+        world.op_once(Op::AcquireWrite { ino }).unwrap();
+        world.namespace.claim_stores(SESSION, claim).unwrap();
+        world.op_once(Op::ReturnWrite { ino }).unwrap();
+        assert_eq!(world.namespace.exclusive_claimant(ino), Some(SESSION));
+
+        world.namespace.release_stores(SESSION, claim);
+        world.namespace.claim_stores(SESSION, claim).unwrap();
+        assert_eq!(world.namespace.exclusive_claimant(ino), None);
     }
 
     #[test]

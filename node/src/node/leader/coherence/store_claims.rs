@@ -1,10 +1,11 @@
 //! Decides who waits for [store claims](dfs_proto::wire::internal::store_claims).
 //!
 //! A claim is like a write delegation that several sessions can hold. It is granted once nobody
-//! else caches the file, and other sessions' requests then wait for it as for a recall. Mounts need
-//! claims to answer recalls, so two exceptions prevent deadlocks:
+//! else caches the file, and other sessions' requests then wait for it as for a recall. Mounts of
+//! release 0.6.0 need claims to answer recalls, so two exceptions prevent deadlocks:
 //!
-//! - Claimants do not wait for each other. Each holds back its own applications instead.
+//! - Claimants do not wait for each other. Each holds back its own applications instead. An
+//!   exclusive claim is waited for, because nobody else caches its file.
 //! - Nor does a session wait while it has a read delegation, whose recall blocks the claimants.
 
 use dfs_proto::types::{InodeId, SessionId};
@@ -32,7 +33,8 @@ impl Caching {
     }
 
     /// Adjusts the recalls that an operation waits for. A request for a claim does not wait for
-    /// those of other claimants, and any other operation also waits for the claims.
+    /// those of other claimants, but for an exclusive claim. Any other operation also waits for all
+    /// claims.
     pub fn account_for_claims(
         &mut self,
         io: &mut Io,
@@ -52,12 +54,14 @@ impl Caching {
         };
 
         let requests = self.queue.claim_requests(ino);
-        let (mut unawaited, awaited): (Vec<_>, _) =
+        let (mut unawaited, mut awaited): (Vec<_>, Vec<_>) =
             conflicts.into_iter().partition(|(other, _)| {
                 let is_claimant = namespace.has_store_claim(*other, ino)
                     || requests.iter().any(|request| request.session == *other);
                 is_claimant && namespace.writer(ino) != Some(*other)
             });
+        let exclusive = namespace.exclusive_claimant(ino).filter(|other| *other != id.session);
+        awaited.extend(exclusive.map(|other| (other, claim_recall(ino))));
 
         // The request may have begun to wait for a session that has since become a claimant.
         self.queue.recalls.forget_waiter(id);
