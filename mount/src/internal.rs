@@ -75,12 +75,27 @@ pub fn write_ledger(fs: &mut Fs, file: &mut Vec<u8>) {
 
 /// Takes over from the crashed mount that wrote `file`.
 pub fn recover(fs: &mut Fs, now: Time, file: &[u8]) {
-    _ = fs.inherit(now, Ledger::load(file), Predecessor::Dead);
+    _ = fs.inherit(now, Ledger::load(file), Predecessor::Dead, &[]);
 }
 
 /// The files whose stores the mount has accepted in the belief that other mounts wait for them.
 pub fn files_with_covered_stores(fs: &Fs) -> Vec<InodeId> {
     fs.files_with_covered_stores().collect()
+}
+
+/// Limits the memory of twins, whatever the cache size.
+pub fn set_twin_budget(fs: &mut Fs, bytes: usize) {
+    fs.set_twin_budget(bytes);
+}
+
+/// Whether a writeback of the page at `offset` would be compared with a twin.
+pub fn has_twin(fs: &Fs, ino: InodeId, offset: u64) -> bool {
+    fs.has_twin(ino, offset)
+}
+
+/// Injects a bug: twins are evicted while the kernel still has their pages.
+pub fn evict_twins_early(fs: &mut Fs) {
+    fs.evicts_twins_early = true;
 }
 
 /// The current session's client.

@@ -877,16 +877,6 @@ pub fn lease_epoch(core: &Core, now: Time) -> Option<u64> {
     has_lease(core, now).then(|| core.cluster.cache.delegations.lease_breaks())
 }
 
-/// Pins a write delegation whose recall waits for the mount, so that its revocation ends the
-/// session. Returns `false` if it is already gone.
-pub fn pin_recalled_write(core: &mut Core, ino: InodeId) -> bool {
-    let is_held = holds_write_delegation(core, ino);
-    if is_held {
-        core.cluster.update_write_state(ino, |state| state.is_pinned = true);
-    }
-    is_held
-}
-
 /// Whether the file's write delegation can end only with a recall, or with the session. See
 /// [`Core::keep_exclusive_write`].
 pub fn is_write_pinned(core: &Core, ino: InodeId) -> bool {
@@ -955,6 +945,11 @@ pub fn request_write_if_unshared(core: &mut Core, now: Time, ino: InodeId) {
     core.set_time(now);
     core.cluster.request_write_if_unshared(ino);
     core.pump();
+}
+
+/// Whether a request for the file's write delegation has yet to be answered.
+pub fn is_write_requested(core: &Core, ino: InodeId) -> bool {
+    core.cluster.write_state(ino).is_requested
 }
 
 /// Whether the session holds the file's write delegation, even if that has been recalled.

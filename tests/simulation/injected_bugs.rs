@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use dfs_node::node::InjectedBug;
 
+use crate::kernel::{Linux, Load};
 use crate::plan::Plan;
 use crate::run::faults::byzantine::run_byzantine_seed;
 use crate::run::panics::catch_panic;
@@ -18,6 +19,7 @@ use crate::scenarios::failover::read_from_deposed_leader;
 use crate::scenarios::forks::fork_busy_directory;
 use crate::scenarios::kept_pages::change_metadata_of_cached_file;
 use crate::scenarios::locks::contend_for_locks;
+use crate::scenarios::page_cache::ranks::{Trouble, update_array};
 use crate::scenarios::power_loss::partition_leader_and_client;
 use crate::scenarios::workers::{recall_during_reply, stream_and_crash};
 use crate::world::workers::{WorkerBug, WorkerOptions};
@@ -282,6 +284,12 @@ fn injected_shared_locks_unpublished() {
 fn injected_old_acl_kept() {
     let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
     assert_caught(run, dfs_client::InjectedBug::OldAclKept, 1, &["stale ACL"]);
+}
+
+#[test]
+fn injected_twins_evicted_early() {
+    let run = |seed, bug| catch_panic(|| update_array(seed, Linux::V6_18, Load::Light, bug));
+    assert_caught(run, Trouble::TwinsEvictedEarly, 0, &["has no twin"]);
 }
 
 #[test]

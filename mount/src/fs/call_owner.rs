@@ -19,8 +19,6 @@ pub(super) enum CallOwner {
     NameCheck { request: u64 },
     /// The poll for a size that a grant could not learn.
     LateSize,
-    /// The writeback that reads its twins from the file, or then checks the file's version.
-    Twins { request: u64 },
     /// The writeback that looks for later writes to its bytes.
     LateStores { request: u64 },
     /// The store claim with this number.
@@ -40,7 +38,6 @@ impl CallOwner {
             CallOwner::Grant { request } => (4, request),
             CallOwner::NameCheck { request } => (5, request),
             CallOwner::LateStores { request } => (6, request),
-            CallOwner::Twins { request } => (7, request),
         };
         assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
         kind << NUMBER_BITS | number
@@ -58,7 +55,6 @@ impl CallOwner {
             4 => CallOwner::Grant { request: number },
             5 => CallOwner::NameCheck { request: number },
             6 => CallOwner::LateStores { request: number },
-            7 => CallOwner::Twins { request: number },
             _ => unreachable!("the client returns only the tokens that it was given"),
         }
     }
@@ -78,7 +74,6 @@ mod tests {
                 CallOwner::LateSize,
                 CallOwner::LateStores { request: number },
                 CallOwner::Claim { number: number / 2 },
-                CallOwner::Twins { request: number },
                 CallOwner::Reservation { request: number },
                 CallOwner::Grant { request: number },
                 CallOwner::NameCheck { request: number },

@@ -1,75 +1,113 @@
-//! Bounds the memory of [shadow copies](super::mmap::shadow_pages) without losing a page's twin.
+//! Makes sure that a page never outlives its [twin](super::mmap::shadow_pages).
 //!
-//! A page that can be stored into has a shadow copy, or else a delegation has kept other mounts
-//! from changing the file since the page was read. The file itself then serves as the twin. So:
+//! Either the mount has the twin of every page that can be stored into, or it holds the file's write
+//! delegation. So:
 //!
-//! - A copy that was made under the current delegation is replaced by a digest, and its page stays.
-//! - Any other copy is discarded once the kernel has dropped its page. Reads of the file slow down
-//!   if that falls behind.
-//! - A recall is acknowledged only when the pages without copies are gone, and the dirty ones have
-//!   read their twins. Their writebacks are [detached](super::stores) meanwhile.
-//! - Linux sends no writebacks during a truncation, which may be waiting for a mount in the same
-//!   position. The recall then restores all missing copies instead, beyond the budget.
-//! - If the delegation ends without a recall, the page must prove unchanged; see `twins.rs`.
+//! - The first open that allows a writable mapping drops the pages that were cached before it.
+//! - A twin is evicted only once the kernel has dropped its page. Reads of the file slow down if
+//!   that falls behind.
+//! - A write delegation is returned only once the pages without twins are gone.
+//!
+//! A file that no other mount has open need not lose its pages, so the mount asks for its delegation
+//! before it would drop many.
 
-use std::ops::Range;
 use std::time::Duration;
 
-use dfs_client::{Call, Reply};
-use dfs_proto::posix::pages::PAGE_BYTES;
-use dfs_proto::status::Status;
+use dfs_client::internal::{holds_write_delegation, request_write_if_unshared};
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, InodeId};
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::internal::mount_risks::Risk;
 
 use super::Fs;
-use super::call_owner::CallOwner;
 use super::kernel_cache::DrainScope;
 use super::mmap::barriers::{Blocked, Pending};
-use super::mmap::diff::{Diff, overlaid};
-use super::mmap::shadow_pages::ShadowRestore;
-use super::mmap::writeback_queue::OVERTAKEN;
 use super::request_state::PageChange;
+use super::requests::Request;
 
-/// Shadow copies may use this fraction of the cache size.
-const SHADOW_SHARE: usize = 8;
-/// As much again may be waiting for eviction before reads slow down, but at least this much.
+/// Twins may take as much memory as the cache, but at least this much.
+pub(super) const TWIN_BUDGET_MIN: usize = 8 << 20;
+/// Half as much again may be waiting for eviction before reads slow down, but at least this much.
 const BACKLOG_BYTES_MIN: usize = 1 << 20;
 /// The delay of a read for each multiple of that limit. A read keeps its pages locked, so it could
 /// deadlock if it waited for the eviction itself.
 const READ_DELAY: Duration = Duration::from_millis(100);
 const READ_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The size of a read that restores shadow copies, and the most memory that they may then take.
-const RESTORE_READ_BYTES: u64 = 1 << 20;
-const RESTORED_BYTES_MAX: usize = 2 << 30;
-/// The shortest distance for [`Fs::drop_pages_ahead`].
-const AHEAD_BYTES_MIN: u64 = 1 << 20;
+/// An open asks for the write delegation if it would drop this fraction of the budget.
+const LARGE_DROP_SHARE: usize = 8;
 
 impl Fs {
-    fn shadow_budget(&self) -> usize {
-        self.config.cache_bytes / SHADOW_SHARE
+    /// Whether a write delegation would let the file's pages do without twins. Under a quota, its
+    /// recall may need an exclusive claim; see `store_claims.rs`.
+    pub(super) fn may_rely_on_delegation(&self, ino: InodeId) -> bool {
+        self.handover_sequence.is_none()
+            && (!self.kernel_cache.is_under_quota(ino) || self.has_exclusive_claims())
     }
 
-    /// Called after a reply has added or changed shadow copies of the file.
-    pub(super) fn evict_shadows(&mut self, now: Time, ino: InodeId) {
-        let is_leased = self.kernel_cache.is_version_known(now, ino);
-        if self.kernel_cache.may_have_old_pages(ino, is_leased) || self.lease_gaps.is_in_doubt(ino)
-        {
-            self.shadow_pages.on_changed_elsewhere(ino);
+    /// Returns the file whose write delegation this open should wait for, to keep its pages.
+    pub(super) fn request_delegation_for_open(
+        &mut self,
+        now: Time,
+        request: &Request,
+    ) -> Option<InodeId> {
+        let Request::Open { ino, mode } = *request else { return None };
+        let is_first = mode.read && mode.write && !self.shadow_pages.is_mappable(ino);
+        let is_worth_it = is_first
+            && !mode.direct
+            && !mode.truncate
+            && self.kernel_cache.cached_bytes(ino) > (self.twin_budget / LARGE_DROP_SHARE) as u64
+            && self.kernel_cache.is_version_known(now, ino)
+            && self.may_rely_on_delegation(ino);
+        if !is_worth_it {
+            return None;
         }
-        let evictions = self.shadow_pages.evict(self.shadow_budget());
-        for (ino, rounds) in evictions.discarded {
-            self.count_safeguard("discarded_shadows");
-            // If other mounts are storing too, it is cheaper to find out while few pages are dirty.
-            if self.shadow_pages.is_mappable(ino)
-                && !self.core.keep_exclusive_write(now, ino)
-                && rounds.is_power_of_two()
-            {
-                self.kernel_cache.start_writeback(now, ino);
+
+        request_write_if_unshared(&mut self.core, now, ino);
+        Some(ino)
+    }
+
+    /// Called before the reply to the open that has made the file mappable.
+    pub(super) fn on_mappable(&mut self, now: Time, ino: InodeId) {
+        if !self.has_unshadowed(ino) {
+            return;
+        }
+
+        if self.may_rely_on_delegation(ino) && self.core.keep_exclusive_write(now, ino) {
+            self.report_risk(now, Risk::MappedStores);
+        } else {
+            // The kernel cache holds the replies to opens until the stale pages are gone.
+            self.kernel_cache.mark_stale(now, ino, 0..u64::MAX);
+            self.shadow_pages.on_write_back(ino);
+        }
+    }
+
+    /// Called when the write delegation is about to end. A drain skips the pages of held reads.
+    pub(super) fn require_twins_for_reads(&mut self, file: InodeId) {
+        for state in self.request_states.values_mut() {
+            if let Some((ino, range)) = state.read.filter(|(ino, _)| *ino == file) {
+                state.pages = Some(PageChange::Read(ino, range));
             }
         }
-        for eviction in evictions.to_drop.into_values() {
-            tracing::debug!(?eviction, "dropping pages to free their shadow copies");
+    }
+
+    /// Called after a reply has added or changed twins of the file.
+    pub(super) fn evict_shadows(&mut self, now: Time, ino: InodeId) {
+        if self.shadow_pages.memory() > self.twin_budget / 2
+            && !holds_write_delegation(&self.core, ino)
+            && self.may_rely_on_delegation(ino)
+            && self.delegation_requests.insert(ino)
+        {
+            request_write_if_unshared(&mut self.core, now, ino);
+        }
+
+        for eviction in self.shadow_pages.evict(self.twin_budget) {
+            tracing::debug!(?eviction, "dropping pages to free their twins");
             self.count_safeguard("evicted_pages");
+            self.delegation_requests.clear();
+            if self.evicts_twins_early {
+                self.shadow_pages.on_evicted(eviction);
+                continue;
+            }
+
             let (ino, bytes) = (eviction.ino, eviction.bytes.clone());
             let id = self.barriers.add(Blocked::Eviction(eviction));
             let scope = DrainScope::Evicted { start: bytes.start, end: bytes.end };
@@ -77,104 +115,18 @@ impl Fs {
         }
     }
 
-    /// How long to hold a read that would add shadow copies while too many wait for eviction.
+    /// How long to hold a read that would add twins while too many wait for eviction.
     pub(super) fn read_delay(&self, pending: &Pending) -> Option<Duration> {
-        let limit = self.shadow_budget() + self.shadow_budget().max(BACKLOG_BYTES_MIN);
-        let memory = self.shadow_pages.memory() + self.writebacks.detached_bytes() as usize;
+        let limit = self.twin_budget + (self.twin_budget / 2).max(BACKLOG_BYTES_MIN);
+        let memory = self.shadow_pages.memory();
         if memory < limit {
             return None;
         }
+
         let Some(PageChange::Read(ino, _)) = self.request_states.get(&pending.token)?.pages else {
             return None;
         };
-        let is_behind = self.barriers.is_evicting(ino) || self.writebacks.has_detached(ino);
-        is_behind.then(|| READ_DELAY_MAX.min(READ_DELAY * (memory / limit) as u32))
-    }
-
-    /// Acknowledges a recall that the kernel cache has completed, once all pages have twins.
-    pub(super) fn acknowledge_recall(&mut self, now: Time, id: u64) {
-        let Some(ino) = self.recalled_files.remove(&id) else {
-            return self.core.on_invalidated(now, id);
-        };
-        let blocked = Blocked::ReadRecall { id, ino };
-        if self.shadow_pages.is_mappable(ino)
-            && let Some(Range { start, end }) = self.shadow_pages.unshadowed_bytes(ino)
-            && self.may_be_dirty(ino)
-        {
-            self.drain_first(now, ino, DrainScope::Recalled { start, end }, blocked);
-        } else {
-            self.resume(now, blocked);
-        }
-    }
-
-    /// Called when a truncation blocks the drain of a recall.
-    pub(super) fn begin_restore(&mut self, now: Time, drain: u64, ino: InodeId) {
-        match self.kernel_cache.truncation(ino).filter(|it| !self.restores.contains_key(it)) {
-            Some(token) => {
-                let Range { start, end } = self.shadow_pages.unshadowed_bytes(ino).unwrap_or(0..0);
-                tracing::debug!(%ino, start, end, "restoring shadow copies during a truncation");
-                self.count_safeguard("restored_shadows");
-                let bytes = start - start % PAGE_BYTES..end;
-                self.read_for_restore(now, token, ShadowRestore { ino, drain, bytes });
-            }
-            None => self.kernel_cache.on_recall_delayed(now, drain, ino),
-        }
-    }
-
-    fn read_for_restore(&mut self, now: Time, token: u64, restore: ShadowRestore) {
-        let ino = restore.ino;
-        let range = ByteRange { offset: restore.bytes.start, length: RESTORE_READ_BYTES };
-        self.restores.insert(token, restore);
-        self.prepare_overlay(token, ino, range);
-        self.call(now, CallOwner::Twins { request: token }, Call::Read { ino, range });
-    }
-
-    pub(super) fn on_restore_read(
-        &mut self,
-        now: Time,
-        token: u64,
-        restore: ShadowRestore,
-        result: Result<Reply, Status>,
-        overlay: &[Diff],
-    ) {
-        let ShadowRestore { ino, drain, bytes } = restore;
-        if matches!(result, Err(OVERTAKEN)) {
-            return self.end_restore(now, drain, Some(ino));
-        }
-
-        let is_blocked = self.kernel_cache.truncation(ino) == Some(token);
-        let (Ok(Reply::Bytes(data)), true) = (result, is_blocked) else {
-            return self.kernel_cache.on_recall_delayed(now, drain, ino);
-        };
-        let rest = bytes.start + RESTORE_READ_BYTES..bytes.end;
-        let is_complete = rest.is_empty() || (data.len() as u64) < RESTORE_READ_BYTES;
-        self.shadow_pages.restore(ino, bytes.start, &overlaid(bytes.start, data, overlay));
-        self.note_recall_progress(ino);
-        if !is_complete && self.shadow_pages.memory() < RESTORED_BYTES_MAX {
-            return self.read_for_restore(now, token, ShadowRestore { ino, drain, bytes: rest });
-        }
-        self.end_restore(now, drain, (!is_complete).then_some(ino));
-    }
-
-    /// `failed` is the file if some of its pages still have no twins.
-    fn end_restore(&mut self, now: Time, drain: u64, failed: Option<InodeId>) {
-        let Some(recall) = self.barriers.take(drain) else { return };
-        if let Some(ino) = failed {
-            tracing::error!(ino = ino.0, "discarding a truncated file's dirty mapped pages");
-            self.barriers.insert(drain, Blocked::StaleWritebacks { ino });
-        }
-        self.shadow_pages.on_drained(drain);
-        self.resume(now, recall);
-    }
-
-    /// Called when a recall has detached a writeback that ends at `end`. An application that stays
-    /// ahead of the drain could move all cached pages into the mount that way. So whenever the
-    /// detached data has doubled, another drain starts that far ahead.
-    pub(super) fn drop_pages_ahead(&mut self, now: Time, ino: InodeId, end: u64, length: u64) {
-        let bytes = self.writebacks.detached_bytes();
-        if bytes >= AHEAD_BYTES_MIN && bytes.checked_ilog2() != (bytes - length).checked_ilog2() {
-            let scope = DrainScope::Bytes { start: end + bytes, end: u64::MAX };
-            self.kernel_cache.drain(now, self.barriers.next_id(), ino, scope);
-        }
+        let delay = READ_DELAY_MAX.min(READ_DELAY * (memory / limit) as u32);
+        self.barriers.is_evicting(ino).then_some(delay)
     }
 }

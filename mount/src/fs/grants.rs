@@ -10,7 +10,7 @@
 //!
 //! A grant has three steps, and skips the files that have had a lease since an earlier grant:
 //!
-//! 1. Drop the pages that have no shadow copy, because they are safe only under a delegation.
+//! 1. Wait until the pages of a lost session are gone, because their stores are rejected.
 //! 2. Fetch the attributes, which shows whether the file has changed.
 //! 3. Refresh the files that have.
 //!
@@ -56,29 +56,21 @@ impl Fs {
         if is_local {
             files.retain(|&ino| ino == locked || !self.is_idle_file(ino));
         }
-        let mut drained = 0;
         if let Some(created) = created {
             self.grants.exclusive_directory = is_exclusive.then_some(locked);
             // The reply to a link refreshes its own file.
             files.retain(|&ino| ino != created);
         } else if !files.contains(&locked) {
-            // The pages at the edges of a range need shadow copies even if theirs were evicted.
-            drained = usize::from(!self.shadow_pages.locks.adds_edges(token));
             files.insert(0, locked);
         }
         tracing::debug!(token, %locked, is_local, ?files, "a grant checks open files");
-        self.begin_grant(
-            now,
-            token,
-            Grant { drained, acquisitions, ..Grant::new(reply, locked, files) },
-        );
+        self.begin_grant(now, token, Grant { acquisitions, ..Grant::new(reply, locked, files) });
     }
 
     fn is_idle_file(&mut self, ino: InodeId) -> bool {
         self.kernel_cache.page_use(ino).is_some_and(|it| it.is_idle)
             && !self.kernel_cache.has_pages(ino)
             && !self.kernel_cache.is_draining(ino)
-            && !self.has_unshadowed(ino)
     }
 
     /// Completes a read that shows changes to mapped pages.
@@ -113,10 +105,7 @@ impl Fs {
             && let Some(&ino) = grant.files.get(grant.drained)
         {
             grant.drained += 1;
-            // A running drain may not have reached the pages without a shadow copy yet.
-            if (self.has_unshadowed(ino) || self.kernel_cache.is_draining(ino))
-                && !self.core.has_exclusive_write(now, ino)
-            {
+            if self.barriers.is_fenced(ino) {
                 return self.drain_first(now, ino, DrainScope::File, Blocked::Grant { token });
             }
         }

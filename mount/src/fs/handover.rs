@@ -3,7 +3,7 @@
 //! The successor starts its own session, and treats the old one like another machine's until it has
 //! ended it; see `process/earlier_sessions.rs`. The old delegations cover the dentries and
 //! attributes that the kernel still has. Pages are dropped, because mappings use them without a
-//! request.
+//! request. Stores into them need their twins, which a live predecessor passes on.
 //!
 //! A planned replacement differs from a crash in that the predecessor first empties the ledger of
 //! everything that could be lost, except for the locks that it was told to break.
@@ -52,7 +52,14 @@ impl Fs {
 
     /// Takes over the handles and errors of the previous process. Must precede all requests.
     /// Returns the number of inodes whose buffered changes were lost with that process.
-    pub(crate) fn inherit(&mut self, now: Time, ledger: Ledger, predecessor: Predecessor) -> usize {
+    /// `twins` is from [`Fs::twins_for_successor`], or empty.
+    pub(crate) fn inherit(
+        &mut self,
+        now: Time,
+        ledger: Ledger,
+        predecessor: Predecessor,
+        twins: &[u8],
+    ) -> usize {
         let mut handles = Vec::new();
         let mut writers = Vec::new();
         let (mut unflushed, mut established) = (BTreeSet::new(), BTreeSet::new());
@@ -84,6 +91,7 @@ impl Fs {
                 self.readers.add(open.ino, open.handle);
             }
         }
+        self.shadow_pages.inherit(twins);
         self.translator.on_inodes_lost(&unflushed, &unflushed, &established, |handle| {
             self.shadow_pages.is_open_for_writing(handle)
         });
@@ -195,13 +203,18 @@ impl Fs {
     /// Writes back all mapped pages, and makes later unlocks do the same. Otherwise, stores made
     /// under a lock could still be in the kernel when the write delegation that covers them ends.
     pub(crate) fn begin_handover(&mut self, now: Time) {
-        self.is_handing_over = true;
+        self.handover_sequence = Some(self.shadow_pages.last_sequence());
         self.files_with_stores().into_iter().for_each(|ino| self.write_back_stores(now, ino));
         self.drain(now);
     }
 
     pub(crate) fn cancel_handover(&mut self) {
-        self.is_handing_over = false;
+        self.handover_sequence = None;
+    }
+
+    /// The twins of the pages that the kernel has read since [`Fs::begin_handover`].
+    pub(crate) fn twins_for_successor(&self) -> Vec<u8> {
+        self.shadow_pages.encode_since(self.handover_sequence.unwrap_or(0))
     }
 
     pub(crate) fn is_writing_back_stores(&self) -> bool {
@@ -240,7 +253,9 @@ impl Fs {
     }
 
     fn write_back_stores(&mut self, now: Time, ino: InodeId) {
-        self.kernel_cache.drain(now, self.barriers.next_id(), ino, DrainScope::File);
+        let id = self.barriers.next_id();
+        self.shadow_pages.on_drain(id, ino);
+        self.kernel_cache.drain(now, id, ino, DrainScope::File);
     }
 
     /// Called after each input.

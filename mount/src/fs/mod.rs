@@ -35,7 +35,6 @@ mod routing;
 mod store_claims;
 pub(crate) mod stores;
 pub mod translate;
-mod twins;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -55,7 +54,7 @@ use dfs_proto::wire::namespace::{AllocateMode, Query, WriteAt};
 
 use crate::fs::kernel_cache::{DrainScope, KernelCache, Leases, SizeExtension};
 use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
-use crate::fs::mmap::shadow_pages::{ShadowPages, ShadowRestore};
+use crate::fs::mmap::shadow_pages::ShadowPages;
 use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
 use crate::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
@@ -69,7 +68,6 @@ use kernel_cache::names::rename_race::RenameRaces;
 use mmap::barriers::{Barriers, Blocked, Pending};
 use mmap::claims::Claims;
 use mmap::diff::Diff;
-use mmap::lease_gaps::LeaseGaps;
 use mmap::writeback_queue::WritebackQueue;
 use recorder::Recorder;
 
@@ -105,15 +103,13 @@ pub struct Fs {
     mapped_space: MappedSpace,
     writebacks: WritebackQueue,
     claims: Claims,
-    lease_gaps: LeaseGaps,
-    /// The reads of twins that wait for their file's data version, by token.
-    unchecked_twins: BTreeMap<u64, Result<dfs_client::Reply, Status>>,
+    twin_budget: usize,
+    /// The files whose write delegation was requested to save twins, since the last eviction.
+    delegation_requests: BTreeSet<InodeId>,
+    /// An injected bug: twins are evicted while the kernel still has their pages.
+    pub(crate) evicts_twins_early: bool,
     /// For reads in flight, by token: their offset, and the detached stores that they must show.
     overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
-    /// The files of the running recalls that may have to wait for twins, by the recall's ID.
-    recalled_files: BTreeMap<u64, InodeId>,
-    /// By the token of the truncation that has made each necessary.
-    restores: BTreeMap<u64, ShadowRestore>,
     /// The client's last known [`progress_count`](dfs_client::internal::progress_count).
     progress_seen: u64,
     /// The large direct reads in flight, by file.
@@ -153,8 +149,8 @@ pub struct Fs {
     max_replicas: Option<u8>,
     /// `None` if no other process can take over. Boxed, because every input moves it out and back.
     recorder: Option<Box<Recorder>>,
-    /// See [`Fs::begin_handover`].
-    is_handing_over: bool,
+    /// The newest twin at [`Fs::begin_handover`].
+    handover_sequence: Option<u64>,
 }
 
 impl Fs {
@@ -179,11 +175,10 @@ impl Fs {
             mapped_space: MappedSpace::new(options.uses_mapping),
             writebacks: WritebackQueue::default(),
             claims: Claims::default(),
-            lease_gaps: LeaseGaps::default(),
-            unchecked_twins: BTreeMap::new(),
+            twin_budget: config.cache_bytes.max(evictions::TWIN_BUDGET_MIN),
+            delegation_requests: BTreeSet::new(),
+            evicts_twins_early: false,
             overlays: BTreeMap::new(),
-            recalled_files: BTreeMap::new(),
-            restores: BTreeMap::new(),
             progress_seen: 0,
             direct_reads: BTreeMap::new(),
             abandoned_closes: BTreeSet::new(),
@@ -209,7 +204,7 @@ impl Fs {
             risk_review_at: now,
             max_replicas: None,
             recorder: None,
-            is_handing_over: false,
+            handover_sequence: None,
         }
     }
 
@@ -230,6 +225,14 @@ impl Fs {
     pub(crate) fn set_description(&mut self, description: ClientDescription) {
         let description = Some(description);
         self.set_environment(Environment { description, ..self.environment.clone() });
+    }
+
+    pub(crate) fn set_twin_budget(&mut self, bytes: usize) {
+        self.twin_budget = bytes;
+    }
+
+    pub(crate) fn has_twin(&self, ino: InodeId, offset: u64) -> bool {
+        self.shadow_pages.has_shadow(ino, offset)
     }
 
     /// Limits the replica count that applications may set.
@@ -333,15 +336,18 @@ impl Fs {
         {
             self.shadow_pages.on_direct_write(handle);
         } else {
-            if let Request::Write { ino, kind: WriteKind::At, .. } = *request {
+            if let Request::Write { ino, kind: WriteKind::At | WriteKind::Append, .. } = *request {
                 self.mark_beyond_size(now, ino, u64::MAX);
             }
             // The page at an outdated size needs a shadow copy even under a write delegation.
-            state.pages = self.shadow_pages.on_request(request, |ino| {
+            let is_delegated = |ino| {
                 self.core.has_exclusive_write(now, ino)
-                    && !self.lease_gaps.is_in_doubt(ino)
+                    && self.may_rely_on_delegation(ino)
                     && self.kernel_cache.sizes(now, ino).is_none_or(|(kernel, size)| kernel >= size)
-            });
+            };
+            let is_delegated = matches!(*request, Request::Read { ino, .. } | Request::Write { ino, .. }
+                if self.shadow_pages.is_mappable(ino) && is_delegated(ino));
+            state.pages = self.shadow_pages.on_request(request, |_| is_delegated);
             // A page without a shadow copy is written back in full. Keep the write delegation, so
             // that a recall flushes such pages before another client can write.
             if let Request::Read { ino, .. } | Request::Write { ino, .. } = request
@@ -767,17 +773,10 @@ impl Fs {
                 },
                 _ => (None, None),
             };
+            let opened = opened.filter(|ino| !self.shadow_pages.is_mappable(*ino));
             self.shadow_pages.on_reply(state.pages, &reply);
             read.into_iter().for_each(|(ino, end)| self.mark_beyond_size(now, ino, end));
-            // Unless there are pages now, all will have shadow copies.
-            if let Some(ino) = opened
-                && self.has_unshadowed(ino)
-            {
-                self.shadow_pages.on_opened_with(ino, self.kernel_cache.cached_bytes(ino));
-                if self.shadow_pages.is_mappable(ino) {
-                    self.report_risk(now, Risk::MappedStores);
-                }
-            }
+            opened.into_iter().for_each(|ino| self.on_mappable(now, ino));
         }
         let translator = &self.translator;
         let lookups = |ino| translator.lookups(ino);
@@ -850,9 +849,7 @@ impl Fs {
         self.mapped_space.on_session_lost();
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
-        self.recalled_files.clear();
         self.claims.on_session_lost();
-        self.lease_gaps = LeaseGaps::default();
         for token in self.writebacks.waiting() {
             self.on_writeback_result(now, token, Reply::Error(Status::SessionGone));
         }
@@ -863,7 +860,6 @@ impl Fs {
         // Reject writebacks of these files' dirty mapped pages, which could overwrite data that
         // other mounts wrote after the session expired; see `mmap/barriers.rs`.
         for ino in files_to_fence {
-            self.shadow_pages.on_changed_elsewhere(ino);
             if self.may_be_dirty(ino) {
                 self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
             }

@@ -15,7 +15,7 @@ use super::Fs;
 use super::call_owner::CallOwner;
 use super::kernel_cache::{DrainScope, Timeout};
 use super::ledger::Entry;
-use super::mmap::barriers::{Blocked, Pending};
+use super::mmap::barriers::{AwaitedStores, Blocked, Pending};
 use super::request_state::RequestState;
 use super::requests::{Reply, Request};
 
@@ -40,6 +40,10 @@ impl Fs {
         if let Some(delay) = self.read_delay(&pending) {
             self.count_safeguard("delayed_reads");
             return self.barriers.add_timed(Blocked::Request(pending), now + delay);
+        }
+        if let Some(ino) = self.request_delegation_for_open(now, &pending.request) {
+            let awaited = AwaitedStores::Delegation(ino);
+            return self.barriers.add_awaiting(Blocked::Request(pending), awaited);
         }
         if self.config.sabotage == Some(InjectedBug::StoresLeftBehind) {
             return self.resume(now, Blocked::Request(pending));
@@ -118,21 +122,24 @@ impl Fs {
                 self.shadow_pages.on_clean(ino);
                 continue;
             }
-            files.push((ino, self.scope_to_unlock(now, ino, locked)));
+            files.push((ino, self.unlock_scope()));
         }
         files
     }
 
-    /// Chooses how to drain a file before a lock on `locked` is released.
-    fn scope_to_unlock(&mut self, now: Time, ino: InodeId, locked: InodeId) -> DrainScope {
+    fn unlock_scope(&self) -> DrainScope {
+        if self.handover_sequence.is_some() { DrainScope::File } else { DrainScope::Stores }
+    }
+
+    /// Chooses whether the drain for an unlock keeps the pages.
+    fn scope_to_unlock(&mut self, now: Time, ino: InodeId, is_bystander: bool) -> DrainScope {
         let is_leased = data_lifetime(&self.core, ino).is_some_and(|until| now < until);
-        let may_keep = !self.is_handing_over
-            && self.kernel_cache.can_visit()
+        let may_keep = self.kernel_cache.can_visit()
             && self.kernel_cache.has_pages(ino)
             && !self.kernel_cache.may_have_old_pages(ino, is_leased);
         let page_use = self.kernel_cache.page_use(ino).filter(|_| may_keep);
-        let plan = page_use.map(|it| it.plan_flush(ino != locked)).unwrap_or_default();
-        tracing::debug!(%ino, %locked, is_leased, ?plan, "an unlock flushes possible stores");
+        let plan = page_use.map(|it| it.plan_flush(is_bystander)).unwrap_or_default();
+        tracing::debug!(%ino, is_bystander, is_leased, ?plan, "an unlock flushes possible stores");
         if plan.wants_delegation {
             request_write_if_unshared(&mut self.core, now, ino);
         }
@@ -141,7 +148,7 @@ impl Fs {
 
     fn needs_drain_to_unlock(&mut self, now: Time, ino: InodeId) -> bool {
         self.may_be_dirty(ino)
-            && (self.is_handing_over || !self.core.keep_exclusive_write(now, ino))
+            && (self.handover_sequence.is_some() || !self.core.keep_exclusive_write(now, ino))
     }
 
     /// The mapped pages that must be written back before this request.
@@ -150,7 +157,7 @@ impl Fs {
             // A shared lock counts as an unlock, because it may downgrade an exclusive one.
             Request::SetLock { ino, ref lock, .. } if lock.mode != Some(LockMode::Exclusive) => {
                 let needs_drain = self.needs_drain_to_unlock(now, ino);
-                return needs_drain.then(|| (ino, self.scope_to_unlock(now, ino, ino)));
+                return needs_drain.then(|| (ino, self.unlock_scope()));
             }
             Request::Seek { ino, .. } => {
                 return self.may_be_dirty(ino).then_some((ino, DrainScope::LockedFile));
@@ -176,7 +183,7 @@ impl Fs {
 
     /// Whether stores through a mapping of the file may have yet to reach the mount.
     pub(super) fn may_be_dirty(&self, ino: InodeId) -> bool {
-        self.shadow_pages.is_writable(ino) && self.kernel_cache.may_be_dirty(ino)
+        self.shadow_pages.is_mappable(ino) && self.kernel_cache.may_be_dirty(ino)
     }
 
     pub(super) fn has_unshadowed(&mut self, ino: InodeId) -> bool {
@@ -195,11 +202,16 @@ impl Fs {
     ) {
         self.count_safeguard("lock_barriers");
         tracing::debug!(%ino, ?scope, "draining mapped pages");
-        let is_recall = matches!(blocked, Blocked::Recall { .. } | Blocked::ReadRecall { .. });
+        let is_recall = matches!(blocked, Blocked::Recall { .. });
+        let is_locked = matches!(&blocked, Blocked::Request(Pending { request: Request::SetLock { ino: locked, .. }, .. }) if *locked == ino);
         let id = self.barriers.add(blocked);
-        if is_recall || scope.drops_all_pages() {
+        if scope.drops_all_pages() {
             self.shadow_pages.on_drain(id, ino);
         }
+        let scope = match scope {
+            DrainScope::Stores => self.scope_to_unlock(now, ino, !is_locked),
+            scope => scope,
+        };
         self.kernel_cache.drain(now, id, ino, scope);
         if is_recall {
             self.kernel_cache.on_recall_delayed(now, id, ino);
@@ -231,8 +243,9 @@ impl Fs {
                 }
             }
             Blocked::Grant { token } => self.drain_for_grant(now, token),
-            Blocked::Recall { id, ino } => self.recall(now, id, Invalidation::Inode { ino }),
-            Blocked::ReadRecall { id, .. } => self.core.on_invalidated(now, id),
+            Blocked::Recall { id: Some(id), ino, .. } => {
+                self.recall(now, id, Invalidation::Inode { ino })
+            }
             Blocked::Eviction(eviction) => self.shadow_pages.on_evicted(eviction),
             Blocked::Flush { token } => self.call(now, CallOwner::Process { token }, Call::Flush),
             Blocked::Space { token } => {
@@ -246,7 +259,7 @@ impl Fs {
                     );
                 }
             }
-            Blocked::StaleWritebacks { .. } => {}
+            Blocked::Recall { id: None, .. } | Blocked::StaleWritebacks { .. } => {}
         }
     }
 
@@ -285,23 +298,22 @@ impl Fs {
                     self.barriers.insert(id, recall);
                     self.kernel_cache.on_recall_delayed(now, id, ino);
                 }
-                // The remaining dirty pages get twins, and are written once the write is answered.
-                Some(recall @ Blocked::Recall { .. }) => self.proceed(now, recall),
-                Some(recall @ Blocked::ReadRecall { ino, .. }) => {
+                Some(recall @ Blocked::Recall { ino, is_claimed, .. })
+                    if self.has_exclusive_claims() =>
+                {
                     self.barriers.insert(id, recall);
-                    self.begin_restore(now, id, ino);
+                    if !is_claimed {
+                        self.request_claim(now, ino);
+                    }
                 }
-                _ => {}
+                // At this level, all pages under a quota have twins.
+                Some(recall) => self.proceed(now, recall),
+                None => {}
             },
             Timeout::BlockedDrain { id, ino } => {
                 let mut locked = self.barriers.locked_pages(ino);
                 let grants = self.grants.by_token.values().filter(|grant| grant.locked == ino);
                 locked.extend(grants.filter_map(|grant| grant.pages));
-                if self.barriers.delays_read_recall(ino) {
-                    // Without a write delegation, any request may be waiting for another mount.
-                    locked.extend(self.kernel_cache.pages_locked_by_write(ino));
-                    locked.extend(self.mapped_space.locked_pages(ino));
-                }
                 self.kernel_cache.skip_pages(now, id, locked);
             }
             // The kernel will never release the handle or the lookup that it was to get.

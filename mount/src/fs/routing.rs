@@ -106,10 +106,6 @@ impl Fs {
                 self.call_for_translator(now, id, call);
             }
             Effect::Written { token, offset, attributes } => {
-                // A buffered write returns the version that it has found.
-                if !holds_write_delegation(&self.core, attributes.ino) {
-                    self.lease_gaps.on_written(attributes.ino, attributes.data_version);
-                }
                 with_leases(&self.core, now, |leases| {
                     self.kernel_cache.on_written(now, token, offset, &attributes, leases)
                 });
@@ -167,7 +163,7 @@ impl Fs {
                     None if Barriers::is_barrier(id) => {}
                     None => {
                         tracing::debug!(recall = id, "the recall is complete");
-                        self.acknowledge_recall(now, id)
+                        self.core.on_invalidated(now, id)
                     }
                 }
                 true
@@ -221,10 +217,6 @@ impl Fs {
             }
             CallOwner::Reservation { request } => self.on_reservation(now, request, result),
             CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
-            CallOwner::Twins { request } => match self.unchecked_twins.remove(&request) {
-                Some(twins) => self.on_twins_checked(now, request, twins, result),
-                None => self.on_twins_read(now, request, result),
-            },
             CallOwner::LateStores { request } => self.on_late_stores_checked(now, request, result),
             CallOwner::Claim { number } => self.on_claim_result(now, number, result),
             CallOwner::LateSize => self.on_late_size(now, result),
@@ -265,28 +257,21 @@ impl Fs {
             && holds_write_delegation(&self.core, ino);
         tracing::debug!(recall = id, ?what, flushes, "recalling from the kernel");
         if flushes {
-            self.drain_first(now, ino, DrainScope::File, Blocked::Recall { id, ino });
+            self.require_twins_for_reads(ino);
+            let recall = Blocked::Recall { id: Some(id), ino, is_claimed: false };
+            self.drain_first(now, ino, DrainScope::File, recall);
         } else if !self.recall_attributes(now, id, ino) {
             self.recall(now, id, what);
         }
     }
 
     pub(super) fn recall(&mut self, now: Time, id: u64, what: Invalidation) {
-        if let Invalidation::Inode { ino } = what
-            && (self.shadow_pages.is_writable(ino) || self.writebacks.lacks_twins(ino))
-        {
-            self.shadow_pages.on_changed_elsewhere(ino);
-            self.recalled_files.insert(id, ino);
-        }
         self.kernel_cache.on_recall(now, id, what, |ino| self.translator.lookups(ino));
     }
 
     /// Handles the recall without dropping the file's pages, or returns false.
     fn recall_attributes(&mut self, now: Time, id: u64, ino: InodeId) -> bool {
-        // Pages that were cached under a write delegation may lack shadow copies.
-        let is_written = self.shadow_pages.is_writable(ino) && self.core.is_write_recalled(ino);
-        let data = surviving_data(&self.core, id)
-            .filter(|_| !is_written && !self.writebacks.lacks_twins(ino));
+        let data = surviving_data(&self.core, id);
         data.is_some_and(|data| self.kernel_cache.recall_attributes(now, id, ino, data))
     }
 }

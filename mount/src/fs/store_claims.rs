@@ -3,14 +3,18 @@
 //!
 //! The leader lets claimants pass each other, so a claimant holds back its own applications' access
 //! to the file's data. After the release, they wait for the remaining claims like everybody else.
+//!
+//! Near the limit of a quota, the leader holds a write until all delegations there are returned. If
+//! that write blocks the drain for a recall, an exclusive claim takes the delegation's place until
+//! the drain is complete. Nobody passes such a claim, so it holds back nothing.
 
 use dfs_client::internal::{holds_write_delegation, is_write_pinned};
-use dfs_client::{Call, Reply};
+use dfs_client::{Call, Invalidation, Reply};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::store_claims::STORE_CLAIMS_SINCE;
+use dfs_proto::wire::internal::store_claims::{EXCLUSIVE_CLAIMS_SINCE, STORE_CLAIMS_SINCE};
 
 use super::Fs;
 use super::call_owner::CallOwner;
@@ -31,6 +35,10 @@ impl Fs {
         }
     }
 
+    pub(super) fn has_exclusive_claims(&self) -> bool {
+        self.core.map().is_some_and(|map| map.level.0 >= EXCLUSIVE_CLAIMS_SINCE)
+    }
+
     pub(super) fn awaits_claim(&self, ino: InodeId) -> bool {
         self.claims.stage(ino) == Some(Stage::Requested) && !holds_write_delegation(&self.core, ino)
     }
@@ -47,7 +55,7 @@ impl Fs {
         }
 
         for (ino, stage) in self.claims.files() {
-            let is_in_use = self.barriers.delays_read_recall(ino)
+            let is_in_use = self.barriers.is_claimed(ino)
                 || self.writebacks.has_detached(ino)
                 || self.writebacks.has_attached_before(ino, self.claims.first_excluded(ino));
             match stage {
@@ -70,13 +78,16 @@ impl Fs {
     fn needs_cover(&self, ino: InodeId) -> bool {
         let is_unawaited =
             self.writebacks.has_unawaited(ino) && !holds_write_delegation(&self.core, ino);
-        is_unawaited || self.barriers.delays_read_recall(ino) || self.writebacks.has_detached(ino)
+        is_unawaited || self.writebacks.has_detached(ino)
     }
 
-    fn request_claim(&mut self, now: Time, ino: InodeId) {
+    pub(super) fn request_claim(&mut self, now: Time, ino: InodeId) {
         tracing::debug!(%ino, "requesting a claim for mapped stores");
         self.count_safeguard("store_claims");
         self.claims.request(now, ino);
+        if self.has_exclusive_claims() {
+            self.barriers.mark_claimed(ino);
+        }
 
         // The data version will not show that other claimants hold stores for these pages.
         if !self.kernel_cache.is_version_known(now, ino) {
@@ -95,7 +106,11 @@ impl Fs {
         tracing::debug!(%ino, stage = ?self.claims.stage(ino), ?error, "a claim has its answer");
 
         let Some(status) = error.filter(|status| is_transient(*status)) else {
-            return self.claims.on_answer(ino, error.is_none());
+            self.claims.on_answer(ino, error.is_none());
+            while let Some(id) = self.barriers.take_claimed_recall(ino) {
+                self.recall(now, id, Invalidation::Inode { ino });
+            }
+            return;
         };
         self.claims.retry(ino, now + limits::CLIENT_BACKOFF_MAX);
         if status != Status::Busy {
@@ -105,16 +120,9 @@ impl Fs {
 
     /// The file whose claim must be released before the request starts.
     pub(super) fn awaited_claim(&self, request: &Request) -> Option<InodeId> {
-        let claimed = |ino| self.claims.stage(ino).map(|_| ino);
+        let claimed =
+            |ino| self.claims.stage(ino).map(|_| ino).filter(|_| !self.barriers.is_claimed(ino));
         match *request {
-            // Before Linux 6.16 a recall waits for the inode lock, whose holder may need this page.
-            Request::Read { ino, paged: true, .. } if self.kernel_cache.queues_writebacks() => {
-                claimed(ino).filter(|_| !self.barriers.delays_read_recall(ino))
-            }
-            // The recall would have to skip the write's pages, which may be dirty and lack twins.
-            Request::Write { ino, .. } if self.kernel_cache.locks_written_pages(request) => {
-                claimed(ino).filter(|_| !self.barriers.delays_read_recall(ino))
-            }
             Request::Copy { from, to, .. } => claimed(from.0).or(claimed(to.0)),
             Request::Read { ino, .. }
             | Request::Write { ino, .. }

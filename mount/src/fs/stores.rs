@@ -1,16 +1,17 @@
 //! Takes stores from the kernel's writebacks to the client, through the
 //! [queue](super::mmap::writeback_queue), and orders other requests after those that were detached.
 //!
-//! Writebacks are detached in two cases. If they make no progress, `msync` must fail rather than
-//! hang. And they must not block the recall of a read delegation, since they may be waiting for
-//! another mount that is in the same position; see `evictions.rs`.
+//! Writebacks are detached if they make no progress, because `msync` must fail rather than hang.
 //!
 //! The leader must know of detached stores first; see `store_claims.rs`. A mount that is cut off
 //! cannot tell it. Its stores are then *late*, and give way to later writes of the same bytes.
 
 use bytes::Bytes;
 use dfs_client::Call;
-use dfs_client::internal::{has_lease, note_invalidation_progress, progress_count};
+use dfs_client::internal::{
+    has_lease, is_write_pinned, is_write_requested, lease_epoch, note_invalidation_progress,
+    progress_count,
+};
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockMode;
@@ -45,8 +46,6 @@ impl Fs {
         sync: bool,
     ) {
         let parts = self.shadow_pages.changed_pages(ino, pages.offset, &pages.bytes);
-        let lacks_twins = self.shadow_pages.may_have_unshadowed(ino)
-            && parts.iter().any(|part| part.twin.is_none());
         // Before Linux 6.16, `close` waits for writebacks but `munmap` does not.
         let is_unawaited =
             self.kernel_cache.queues_writebacks() && self.shadow_pages.may_outlive_descriptor(ino);
@@ -57,14 +56,22 @@ impl Fs {
             sync,
             is_unawaited,
             changes: parts.clone(),
-            digests: self.shadow_pages.digests(ino, &parts),
             parts,
             session: self.sessions_lost,
         };
 
-        self.claims.on_writeback(now, ino, token);
-        self.writebacks.add(token, new, lacks_twins, self.stall_countdown(now));
+        if !self.barriers.is_claimed(ino) {
+            self.claims.on_writeback(now, ino, token);
+        }
+        self.writebacks.add(token, new, self.stall_countdown(now));
         self.newly_blocked.push(token);
+    }
+
+    pub(super) fn watch_lease(&mut self, now: Time) {
+        self.writebacks.set_lease_epoch(lease_epoch(&self.core, now), || {
+            let files = self.shadow_pages.mappable_files();
+            files.filter(|ino| !is_write_pinned(&self.core, *ino)).collect()
+        });
     }
 
     /// Ends shortly before an attempt times out, so that a waiting `msync` fails with that attempt.
@@ -96,7 +103,6 @@ impl Fs {
             while let Some((token, step)) = self.writebacks.poll(ino, self.conditions(ino), limit) {
                 has_work = true;
                 match step {
-                    Step::ReadTwins => self.read_twins(now, token),
                     Step::Check => self.check_late_stores(now, token),
                     Step::Write => self.start_writeback(token),
                     Step::Detach => self.detach(now, token),
@@ -111,17 +117,15 @@ impl Fs {
 
     fn conditions(&self, ino: InodeId) -> Conditions {
         Conditions {
-            is_recalled: self.barriers.delays_read_recall(ino),
             cover: self.cover(ino),
             first_excluded: self.claims.first_excluded(ino),
             awaits_claim: self.awaits_claim(ino),
-            has_crossed_gap: self.lease_gaps.has_crossed(ino),
         }
     }
 
     fn take_unblocked(&mut self) -> Option<(Blocked, AwaitedStores)> {
         let id = self.barriers.find_awaiting(|blocked, awaited| match awaited {
-            AwaitedStores::Twins(ino) => !self.writebacks.lacks_twins(*ino),
+            AwaitedStores::Delegation(ino) => !is_write_requested(&self.core, *ino),
             AwaitedStores::Detached(files) => files.iter().all(|(ino, last)| {
                 self.writebacks.detached(*ino).next().is_none_or(|first| first > *last)
             }),
@@ -179,17 +183,13 @@ impl Fs {
 
     fn detach(&mut self, now: Time, token: u64) {
         let writeback = self.queued(token);
-        let (ino, end, length) = (writeback.ino, writeback.bytes.end, writeback.length());
+        let (ino, length) = (writeback.ino, writeback.length());
         tracing::debug!(%ino, token, "answering a writeback before its data is written");
         self.count_safeguard("detached_writebacks");
         self.recorder.iter_mut().for_each(|it| it.touched.push(ino));
         self.send_reply(now, token, Reply::Written(length as u32));
         let state = RequestState { written_back: Some(ino), ..RequestState::default() };
         self.request_states.insert(token, state);
-        if self.barriers.delays_read_recall(ino) {
-            self.note_recall_progress(ino);
-            self.drop_pages_ahead(now, ino, end, length);
-        }
     }
 
     /// The files with detached stores of which the leader must know.
@@ -218,9 +218,6 @@ impl Fs {
 
         let is_detached = self.writebacks.is_detached(token);
         let writeback = self.writebacks.remove(token);
-        if !self.writebacks.has_file(ino) {
-            self.lease_gaps.on_all_written(ino);
-        }
         self.writebacks.on_progress(self.stall_countdown(now));
         self.note_recall_progress(ino);
         if !is_detached {
@@ -274,9 +271,6 @@ impl Fs {
 
     /// The queued writebacks that the work must wait for, because the kernel has not.
     pub(super) fn awaited_stores(&self, blocked: &Blocked) -> Option<AwaitedStores> {
-        if let Blocked::ReadRecall { ino, .. } = *blocked {
-            return self.writebacks.lacks_twins(ino).then_some(AwaitedStores::Twins(ino));
-        }
         if let Some(ino) = self.claim_before(blocked) {
             return Some(AwaitedStores::Claim(ino));
         }
@@ -325,7 +319,8 @@ impl Fs {
             can_fail
                 && match awaited {
                     AwaitedStores::Detached(files) => files.iter().any(|(file, _)| *file == ino),
-                    AwaitedStores::Claim(file) | AwaitedStores::Twins(file) => *file == ino,
+                    AwaitedStores::Claim(file) => *file == ino,
+                    AwaitedStores::Delegation(_) => false,
                 }
         }) {
             let (blocked, _) = self.barriers.take_awaiting(id).expect("it was just found");

@@ -14,7 +14,8 @@
 //! | `BREAK_LOCKS` | likewise, but file locks are no reason to refuse |
 //!
 //! The caller may have stalled while it waited, so it must `ACCEPT` an offer promptly. It then gets
-//! the token, with `LIVE` or `DEAD`, and reports when it is `SERVING`.
+//! the token, with `LIVE` or `DEAD`, and reports when it is `SERVING`. With `LIVE`, a memfd with
+//! the twins of mapped pages precedes the token. Release 0.6.0 neither sends nor reads it.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IoSlice, Read, Write};
@@ -109,6 +110,14 @@ pub(super) struct Successor {
 
 /// The successor's end of a handover.
 pub(super) struct Offer(UnixStream);
+
+/// What a successor receives.
+pub(super) struct Inheritance {
+    pub token: Token,
+    pub predecessor: Predecessor,
+    /// Empty if the predecessor has passed none.
+    pub twins: Vec<u8>,
+}
 
 /// Where a mount listens without `--supervised`, best first. Other users can occupy a name in /tmp,
 /// but only login sessions have a runtime directory. An abstract socket would be open to containers
@@ -285,7 +294,7 @@ impl Connection {
 
 impl Offer {
     /// The holder may still refuse, or serve some more calls and repeat its offer.
-    pub fn accept(&self) -> io::Result<(Token, Predecessor)> {
+    pub fn accept(&self) -> io::Result<Inheritance> {
         let (mut kind, mut descriptors) = (OFFER, Vec::new());
         while kind == OFFER {
             (&self.0).write_all(&[ACCEPT])?;
@@ -293,7 +302,12 @@ impl Offer {
         }
         let token = descriptors.pop().ok_or_else(|| refusal(kind, &self.0))?;
         let predecessor = if kind == LIVE { Predecessor::Retired } else { Predecessor::Dead };
-        Ok((Token(token.into()), predecessor))
+
+        let mut twins = Vec::new();
+        if let Some(file) = descriptors.pop() {
+            File::from(file).read_to_end(&mut twins)?;
+        }
+        Ok(Inheritance { token: Token(token.into()), predecessor, twins })
     }
 
     pub fn report_serving(self) {
@@ -310,8 +324,15 @@ impl Successor {
 
     /// Does not block. If it succeeds, the caller must drop the token without using it again, and
     /// call [`Successor::await_serving`].
-    pub fn give(&self, token: &Token, predecessor: Predecessor) -> io::Result<()> {
-        send(&self.stream, predecessor, &[&token.0])
+    pub fn give(&self, token: &Token, twins: &[u8]) -> io::Result<()> {
+        let file = File::from(memfd_create(c"dfs-twins", MFdFlags::MFD_CLOEXEC)?);
+        file.write_all_at(twins, 0)?;
+        send(&self.stream, Predecessor::Retired, &[&file, &token.0])
+    }
+
+    /// Like [`Successor::give`], for a guard.
+    pub fn give_after_crash(&self, token: &Token) -> io::Result<()> {
+        send(&self.stream, Predecessor::Dead, &[&token.0])
     }
 
     /// Kills a process that stalls with the token, since nothing else can revoke it. A guard then
@@ -477,10 +498,11 @@ mod tests {
             next().refuse("not now");
             let successor = next();
             assert!(successor.accepts_offer());
-            successor.give(&token, Predecessor::Retired).unwrap();
+            successor.give(&token, b"twins").unwrap();
             drop(token);
             assert!(connection.try_lock().is_err());
-            assert_eq!(taker.join().unwrap().1, Predecessor::Retired);
+            let Inheritance { predecessor, twins, .. } = taker.join().unwrap();
+            assert_eq!((predecessor, &twins[..]), (Predecessor::Retired, &b"twins"[..]));
         });
     }
 

@@ -248,7 +248,7 @@ impl Guard<'_> {
             let _ = poll(&mut events, POLL_INTERVAL.as_millis() as u16);
             if let Some(successor) = self.connection.accept(&token, Predecessor::Dead)
                 && successor.accepts_offer()
-                && successor.give(&token, Predecessor::Dead).is_ok()
+                && successor.give_after_crash(&token).is_ok()
             {
                 drop(token);
                 successor.await_serving(&self.connection);

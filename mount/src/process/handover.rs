@@ -31,7 +31,7 @@ use dfs_runtime::timeout::Timeout;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::connection::{
-    Connection, Header, Locks, Offer, Successor, Token, default_sockets, unlink_socket,
+    Connection, Header, Inheritance, Locks, Offer, Successor, Token, default_sockets, unlink_socket,
 };
 use super::guard::{GuardLog, OwnGuard};
 use super::mounting::{Mount, error_message, print_notice};
@@ -206,7 +206,7 @@ impl Shared {
     /// Takes the token, and resumes from the ledger.
     pub fn take_over(&mut self, offer: &Offer, cluster: ClusterId) -> io::Result<Predecessor> {
         let file = self.connection.ledger_file()?;
-        let (token, predecessor) = offer.accept()?;
+        let Inheritance { token, predecessor, twins } = offer.accept()?;
         let mut ledger = file.load()?;
         let Header { cluster: served, switches, .. } = self.connection.read_header()?;
         let is_switch = served != cluster.to_string();
@@ -223,7 +223,7 @@ impl Shared {
         let lost = self.remote.run(move |server, now| {
             server.fs.skip_handles(node_ids::base());
             server.ledger_file = Some(file);
-            server.fs.inherit(now, ledger, predecessor)
+            server.fs.inherit(now, ledger, predecessor, &twins)
         });
         if is_switch {
             // The new header must not describe the old records.
@@ -294,7 +294,8 @@ impl Shared {
                 let retire = move |server: &mut Server, now| {
                     let is_ready = server.is_quiescent(now)
                         && (locks == Locks::Break || server.fs.locked_file().is_none());
-                    let given = is_ready.then(|| successor.give(&token, Predecessor::Retired));
+                    let given =
+                        is_ready.then(|| successor.give(&token, &server.fs.twins_for_successor()));
                     given.inspect(|given| given.iter().for_each(|()| server.fs.retire()))
                 };
                 if let Some(given) = self.poll(pause, retire) {

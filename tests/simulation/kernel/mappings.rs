@@ -66,6 +66,12 @@ impl Kernel {
         change(&page);
         page.is_dirty.set(true);
         page.unlock();
+
+        // The daemon cannot know of a page that a write is adding. Whatever it writes back before
+        // that request arrives is complete before the write returns.
+        if !page.is_being_added.get() {
+            self.state(|state| state.stores.push(page));
+        }
         Ok(())
     }
 

@@ -30,7 +30,7 @@ mod writeback;
 mod writes;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Arguments;
 use std::future::Future;
 use std::pin::Pin;
@@ -49,7 +49,7 @@ use dfs_proto::link::LinkEvent;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{InodeId, SessionId};
 
 use crate::world::process::ProcessOutput;
 use crate::world::workers::{Work, WorkerBug, WorkerOptions, Workers};
@@ -86,6 +86,11 @@ impl Kernel {
     pub fn first_page(&self, ino: InodeId) -> Option<Vec<u8>> {
         let state = self.0.borrow();
         Some(state.inodes.get(&ino)?.pages.get(&0)?.bytes.borrow().clone())
+    }
+
+    pub fn cached_bytes(&self, ino: InodeId) -> u64 {
+        let state = self.0.borrow();
+        state.inodes[&ino].pages.values().filter(|it| it.is_up_to_date.get()).count() as u64 * PAGE
     }
 
     /// Logs a step of the running thread if `DFS_SIM_LOG` is set.
@@ -148,11 +153,17 @@ pub struct Mount {
     pub kill_after: Option<std::time::Duration>,
     /// When the daemon next finds that the program behind each request has been killed.
     kills: BTreeMap<u64, Time>,
+    /// The files with new stores into pages that have no twins, and the sessions of those pages.
+    pub stores_without_twins: BTreeSet<(InodeId, SessionId)>,
 }
 
 impl Mount {
     pub fn new(config: Config, now: Time, seed: u64) -> Self {
-        let fs = Fs::new(config, Options::default(), now, seed);
+        // Small files must outgrow the twins, with caches that are not absurdly small.
+        let twin_budget = config.cache_bytes / 8;
+        let mut fs = Fs::new(config, Options::default(), now, seed);
+        internal::set_twin_budget(&mut fs, twin_budget);
+
         // Half of the mounts get one of the newest kernels.
         let linux = Linux::ALL.get(seed as usize % 6).copied().unwrap_or(Linux::V6_18);
         let kernel = Kernel(Rc::new(RefCell::new(State::new(now, linux, !seed))));
@@ -167,6 +178,7 @@ impl Mount {
             early_invalidations: 0,
             kill_after: None,
             kills: BTreeMap::new(),
+            stores_without_twins: BTreeSet::new(),
             notifiers: BTreeMap::new(),
             stopped: false,
             missed: Vec::new(),
@@ -197,6 +209,11 @@ impl Mount {
     /// Applies the `nocache` option. Must precede the first call.
     pub fn disable_caches(&mut self) {
         internal::disable_kernel_caches(&mut self.fs);
+    }
+
+    /// Injects a bug into the daemon.
+    pub fn evict_twins_early(&mut self) {
+        internal::evict_twins_early(&mut self.fs);
     }
 
     /// FUSE_INIT: tells the daemon what the kernel supports.
@@ -296,7 +313,7 @@ impl Mount {
         self.run(now);
     }
 
-    pub fn session(&self) -> dfs_proto::types::SessionId {
+    pub fn session(&self) -> SessionId {
         self.fs.session()
     }
 
@@ -365,6 +382,7 @@ impl Mount {
     fn run(&mut self, now: Time) {
         self.kernel.0.borrow_mut().now = now;
         loop {
+            self.kernel.0.borrow_mut().session = self.fs.session();
             let before = self.kernel.0.borrow().changes;
             self.poll_tasks(now);
             let moved = !self.stopped && (self.run_daemon(now) || self.finish_work(now));
@@ -380,7 +398,9 @@ impl Mount {
         for id in ids {
             let Some(task) = self.tasks.get_mut(&id) else { continue };
             self.kernel.0.borrow_mut().thread = id as u32;
-            let Poll::Ready(outcome) = task.as_mut().poll(&mut poller) else { continue };
+            let polled = task.as_mut().poll(&mut poller);
+            self.note_stores();
+            let Poll::Ready(outcome) = polled else { continue };
             self.tasks.remove(&id);
             self.notifiers.retain(|_, task| *task != id);
             self.kernel.state(|state| state.removals.remove(&state.thread));
@@ -400,6 +420,15 @@ impl Mount {
                 Outcome::UnknownInode { id } => {
                     self.deliver(now, move |fs, now| fs.on_unknown_inode(now, id))
                 }
+            }
+        }
+    }
+
+    fn note_stores(&mut self) {
+        for page in self.kernel.state(|state| std::mem::take(&mut state.stores)) {
+            if !internal::has_twin(&self.fs, page.ino, page.index * PAGE) {
+                self.kernel.trace(format_args!("page {} of {} has no twin", page.index, page.ino));
+                self.stores_without_twins.insert((page.ino, page.session));
             }
         }
     }

@@ -23,7 +23,8 @@ impl State {
 
     /// Returns a cached page, or adds an unfilled one.
     pub fn page(&mut self, ino: InodeId, index: u64) -> Rc<Page> {
-        self.inode(ino).pages.entry(index).or_insert_with(|| Page::new(ino, index)).clone()
+        let session = self.session;
+        self.inode(ino).pages.entry(index).or_insert_with(|| Page::new(ino, index, session)).clone()
     }
 
     /// Removes a locked page from the cache, and unlocks it.

@@ -12,7 +12,7 @@ use dfs_mount::fs::requests::{Handle, OpenMode};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
+use dfs_proto::types::{Attributes, FileKind, InodeId, SessionId, Timestamp};
 
 use super::connection::Connection;
 use super::races::{Race, RaceRecord};
@@ -61,12 +61,16 @@ pub struct Page {
     pub is_up_to_date: Cell<bool>,
     pub is_locked: Cell<bool>,
     pub is_dirty: Cell<bool>,
+    /// The daemon's session when the page entered the cache.
+    pub session: SessionId,
+    /// Whether a write has added the page, and has no reply yet.
+    pub is_being_added: Cell<bool>,
     /// The file's size when the page left the cache.
     pub dropped_at_size: Cell<Option<u64>>,
 }
 
 impl Page {
-    pub fn new(ino: InodeId, index: u64) -> Rc<Page> {
+    pub fn new(ino: InodeId, index: u64, session: SessionId) -> Rc<Page> {
         Rc::new(Page {
             ino,
             index,
@@ -74,7 +78,8 @@ impl Page {
             is_up_to_date: Cell::new(false),
             is_locked: Cell::new(false),
             is_dirty: Cell::new(false),
-
+            session,
+            is_being_added: Cell::new(false),
             dropped_at_size: Cell::new(None),
         })
     }
@@ -227,6 +232,10 @@ pub struct State {
     next: u64,
     pub connection: Connection,
     pub races: Vec<RaceRecord>,
+    /// The daemon's current session.
+    pub session: SessionId,
+    /// The pages that the running thread has just stored into.
+    pub stores: Vec<Rc<Page>>,
     pub forgets: Vec<(InodeId, u64)>,
     /// Inodes that the workload accessed by number, without a lookup. The daemon must increment
     /// their lookup counts.
@@ -263,6 +272,8 @@ impl State {
             next: 0,
             connection: Connection::default(),
             races: Vec::new(),
+            session: SessionId(0),
+            stores: Vec::new(),
             forgets: Vec::new(),
             uncounted_lookups: Vec::new(),
             timers: BTreeSet::new(),

@@ -156,6 +156,7 @@ impl Kernel {
             let page = self.grab_page(ino, index).await;
             self.trace(format_args!("writes into page {index} of {ino}"));
             page.copy_from(write.offset, &write.bytes);
+            page.is_being_added.set(!page.is_up_to_date.get());
             pages.push(page.clone());
             if self.linux().locks_written_pages() {
                 locked.push(page);
@@ -191,6 +192,7 @@ impl Kernel {
         for page in pages.iter().filter(|page| result.is_err() || is_covered(page)) {
             page.is_up_to_date.set(result.is_ok());
         }
+        pages.iter().for_each(|page| page.is_being_added.set(false));
         locked.iter().for_each(|page| page.unlock());
         result.map(|()| end)
     }

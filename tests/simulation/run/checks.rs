@@ -3,7 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_node::internal::{compression_saving, exceeds_charge, is_suspended, may_buffer};
+use dfs_client::internal::is_creation_unflushed;
+use dfs_node::internal::{
+    compression_saving, exceeds_charge, excludes_others, is_suspended, may_buffer,
+};
+use dfs_node::namespace::Namespace;
 use dfs_node::node::Node;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::level::Level;
@@ -63,21 +67,43 @@ impl Checks {
         for process in world.processes.values() {
             let Program::Mount(mount) = &process.program else { continue };
             for ino in mount.files_with_covered_stores() {
-                // The only node that has applied the latest entries may have died.
-                let last = self.applied.values().copied().max();
-                let mut all = world.nodes().map(|(_, node)| node.namespace());
-                let Some(namespace) = all.find(|it| Some(it.applied()) >= last) else { return };
+                let Some(namespace) = self.latest_namespace(world) else { return };
 
                 let session = mount.session();
-                let is_fenced =
-                    namespace.session(session).is_none() || is_suspended(namespace, session);
                 let is_in_journal = mount.client().unflushed_inodes().contains(&ino);
                 assert!(
-                    may_buffer(namespace, session, ino) || is_fenced || is_in_journal,
+                    may_buffer(namespace, session, ino)
+                        || is_fenced(namespace, session)
+                        || is_in_journal,
                     "the leader does not know that {session} holds stores into {ino}"
                 );
             }
         }
+    }
+
+    /// A page never outlives its twin, unless the log keeps other sessions from changing its file.
+    pub fn check_twins(&self, world: &mut World) {
+        let mut stores = Vec::new();
+        for process in world.processes.values_mut() {
+            let Program::Mount(mount) = &mut process.program else { continue };
+            let files = std::mem::take(&mut mount.stores_without_twins).into_iter();
+            let is_in_journal = |ino| is_creation_unflushed(mount.client(), ino);
+            stores.extend(files.filter(|(ino, _)| !is_in_journal(*ino)));
+        }
+
+        for (ino, session) in stores {
+            let Some(namespace) = self.latest_namespace(world) else { return };
+            assert!(
+                excludes_others(namespace, session, ino) || is_fenced(namespace, session),
+                "{session} has a store into a page of {ino} that has no twin"
+            );
+        }
+    }
+
+    /// `None` if the only node that has applied the latest entries has died.
+    fn latest_namespace<'a>(&self, world: &'a World) -> Option<&'a Namespace> {
+        let last = self.applied.values().copied().max();
+        world.nodes().map(|(_, node)| node.namespace()).find(|it| Some(it.applied()) >= last)
     }
 
     /// The last term that had a leader.
@@ -455,4 +481,9 @@ fn why_chunks_not_converged(leader: &Node, nodes: &[&Node], expected: &Expected)
         }
     }
     None
+}
+
+/// Whether the cluster accepts none of the session's writes.
+fn is_fenced(namespace: &Namespace, session: SessionId) -> bool {
+    namespace.session(session).is_none() || is_suspended(namespace, session)
 }

@@ -265,6 +265,7 @@ impl Run {
         self.checks.check_changed_nodes(&mut self.world);
         if self.plan.mounts {
             self.checks.check_accepted_stores(&self.world);
+            self.checks.check_twins(&mut self.world);
         }
         if self.checks.terms() > terms {
             self.downtime.on_new_leader();

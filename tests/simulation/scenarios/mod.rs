@@ -14,7 +14,7 @@ pub mod locks;
 mod losses;
 mod mount_risks;
 mod names;
-mod page_cache;
+pub mod page_cache;
 mod patience;
 pub mod power_loss;
 mod quotas;

@@ -40,8 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How long a write under a quota may be in flight before it is taken to wait for a recall.
 const QUOTA_WAIT: Duration = Duration::from_millis(200);
-/// The same for a truncation, during which Linux sends no writebacks.
-const TRUNCATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a recall's invalidation may write nothing back before it is checked for a deadlock.
 const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 /// How long the writebacks of other files count as progress. They may never end.
@@ -65,12 +63,6 @@ pub(crate) enum DrainScope {
     File,
     /// Like `File`, but the pages may stay cached.
     Stores,
-    /// Like `Evicted`, for the recall of a read delegation. This mount's changes to the file may be
-    /// waiting for another mount's drain, and that mount's changes for this one.
-    Recalled {
-        start: u64,
-        end: u64,
-    },
     /// Like `File`, for the pages in the bytes `start..end`.
     Evicted {
         start: u64,
@@ -85,9 +77,9 @@ impl DrainScope {
 
     fn pages(self) -> Span {
         match self {
-            DrainScope::Bytes { start, end }
-            | DrainScope::Evicted { start, end }
-            | DrainScope::Recalled { start, end } => Span::of_bytes(start, end),
+            DrainScope::Bytes { start, end } | DrainScope::Evicted { start, end } => {
+                Span::of_bytes(start, end)
+            }
             _ => Span::ALL,
         }
     }
@@ -190,7 +182,7 @@ impl Drains {
     pub fn watch(&mut self, now: Time, id: u64, is_under_quota: bool) {
         let Some(drain) = self.drains.get_mut(&id) else { return };
         drain.page_check = Some(now + LOCKED_PAGE_WAIT);
-        if is_under_quota || matches!(drain.scope, DrainScope::Recalled { .. }) {
+        if is_under_quota {
             drain.write_check = Some((now, None));
         }
     }
@@ -199,12 +191,9 @@ impl Drains {
     pub fn take_deadlocked(&mut self, now: Time, requests: &InFlightRequests) -> Vec<u64> {
         let check = |(id, drain): (&u64, &mut Drain)| {
             let (_, previous) = drain.write_check.take_if(|(at, _)| *at <= now)?;
-            let (write, wait) = match drain.scope {
-                DrainScope::Recalled { .. } => (requests.truncation(drain.ino), TRUNCATION_WAIT),
-                _ => (requests.oldest_write(drain.ino), QUOTA_WAIT),
-            };
+            let write = requests.oldest_write(drain.ino);
             let is_deadlocked = write.is_some() && write == previous;
-            drain.write_check = (!is_deadlocked).then_some((now + wait, write));
+            drain.write_check = (!is_deadlocked).then_some((now + QUOTA_WAIT, write));
             is_deadlocked.then_some(*id)
         };
         self.drains.iter_mut().filter_map(check).collect()
@@ -329,13 +318,9 @@ impl Drains {
                 Wait::InodeLock { sent, check_at, holder: previous } if check_at <= now => {
                     // A sync may be waiting for these writebacks, and holding back others.
                     let is_idle = requests.writebacks(drain.ino).next().is_none();
-                    let holder = match drain.scope {
-                        _ if !is_idle || requests.truncation(drain.ino).is_some() => None,
-                        DrainScope::Recalled { .. } => requests
-                            .oldest_change(drain.ino)
-                            .or(requests.possible_lock_holder(drain.ino)),
-                        _ => requests.possible_lock_holder(drain.ino),
-                    };
+                    let is_truncated = requests.truncation(drain.ino).is_some();
+                    let holder = requests.possible_lock_holder(drain.ino);
+                    let holder = holder.filter(|_| is_idle && !is_truncated);
                     drain.wait = Wait::InodeLock { sent, check_at: now + LOCK_CHECK_DELAY, holder };
                     notified == Some(sent) || holder.is_some() && holder == previous
                 }

@@ -39,7 +39,9 @@ pub(super) struct File {
     leased_until: Time,
     /// The pages that the kernel may have, including those that requests are filling.
     pages: Span,
-    /// Those of them that may be out of date.
+    /// How many pages were filled since there were none.
+    fills: u32,
+    /// Those of `pages` that may be out of date.
     stale: Span,
     /// The last request that added pages.
     filled: Token,
@@ -84,10 +86,6 @@ impl File {
         File { pages: Span::ALL, stale: Span::ALL, must_check_size: true, ..File::default() }
     }
 
-    pub fn version(&self) -> u64 {
-        self.version
-    }
-
     pub fn size(&self) -> u64 {
         self.size
     }
@@ -109,6 +107,11 @@ impl File {
 
     pub fn pages(&self) -> Span {
         self.pages
+    }
+
+    /// An upper bound on the number of cached pages.
+    pub fn page_count(&self) -> u64 {
+        self.pages.length().min(self.fills.into())
     }
 
     pub fn last_fill(&self) -> Token {
@@ -204,6 +207,8 @@ impl File {
     }
 
     pub fn on_fill(&mut self, token: Token, span: Span) {
+        let earlier = if self.pages.is_empty() { 0 } else { self.fills };
+        self.fills = earlier.saturating_add(span.length().try_into().unwrap_or(u32::MAX));
         self.pages.add(span);
         self.filled = token;
     }
@@ -236,7 +241,10 @@ impl File {
     /// Called when `thread` is sent a reply whose size the kernel always applies.
     pub fn on_size_set(&mut self, thread: u32, size: u64, truncates: bool) {
         (self.kernel_size, self.has_set_size) = (size, true);
-        self.is_oversized &= !truncates;
+        // A truncation holds the inode lock, so all earlier replies have been applied.
+        if truncates {
+            (self.is_oversized, self.may_regrow_to) = (false, 0);
+        }
         self.may_shrink = true;
         self.resizing_thread = Some(thread);
         if size != self.size {
@@ -344,6 +352,19 @@ impl File {
 mod tests {
     use super::*;
     use crate::fs::translate::test_attributes;
+
+    /// Lowering the size takes the root directory's lock, for which a `link` may be waiting.
+    #[test]
+    fn a_truncation_leaves_no_size_to_lower() {
+        let mut file = File::new(&Attributes { size: 100, ..test_attributes() }, Token(1));
+        file.on_size_raised(1, 100);
+        file.infer_size(Token(2), 10);
+
+        file.on_size_set(2, 10, true);
+        file.on_reverted();
+
+        assert!(!file.must_lower());
+    }
 
     #[test]
     fn a_parallel_write_may_still_undo_a_truncation() {

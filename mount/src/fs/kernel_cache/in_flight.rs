@@ -301,14 +301,6 @@ impl InFlightRequests {
         })
     }
 
-    /// The oldest request that changes the file, or that may wait for its changes.
-    pub fn oldest_change(&self, file: InodeId) -> Option<Token> {
-        self.oldest(|request| {
-            matches!(*request, InFlight::Write { ino, .. } | InFlight::SetAttributes { ino, .. }
-                | InFlight::Finish { ino } if ino == file)
-        })
-    }
-
     pub fn truncation(&self, file: InodeId) -> Option<Token> {
         self.oldest(|request| {
             matches!(*request, InFlight::SetAttributes { ino, truncates: true } if ino == file)

@@ -202,9 +202,8 @@ impl KernelCache {
         self.files.is_leased(now, ino)
     }
 
-    /// The file's latest observed data version.
-    pub(super) fn data_version(&self, ino: InodeId) -> u64 {
-        self.files.get(ino).map_or(0, |file| file.version())
+    pub(super) fn is_under_quota(&self, ino: InodeId) -> bool {
+        self.files.get(ino).is_some_and(|file| file.is_under_quota)
     }
 
     /// Whether the kernel takes a page for clean as soon as it has queued a copy.
@@ -477,34 +476,7 @@ impl KernelCache {
 
     /// Declares that the drain `id` delays a recall. See [`Drains::watch`].
     pub(super) fn on_recall_delayed(&mut self, now: Time, id: u64, ino: InodeId) {
-        self.drains.watch(now, id, self.files.get(ino).is_some_and(|file| file.is_under_quota));
-    }
-
-    /// The file's truncation in flight.
-    pub(super) fn truncation(&self, ino: InodeId) -> Option<u64> {
-        self.requests.truncation(ino).map(|token| token.0)
-    }
-
-    /// Has the kernel write dirty pages back without dropping them.
-    pub(super) fn start_writeback(&mut self, now: Time, ino: InodeId) {
-        self.notifications.send(Notification::Visit(ino, Visit::WriteBack));
-        self.advance(now);
-    }
-
-    /// The pages that a cached write may have locked, unless writebacks can explain a wait for
-    /// pages. Newer kernels lock only the last one, and only if it has no data.
-    pub(super) fn pages_locked_by_write(&self, ino: InodeId) -> Option<(u64, u64)> {
-        let write = self.files.cached_write(ino, Span::ALL)?;
-        let &(_, InFlight::Write { offset, end, .. }) = self.requests.get(write)? else {
-            return None;
-        };
-        let span = Span::of_bytes(if self.files.is_old_kernel { offset } else { end - 1 }, end);
-        self.requests.writebacks(ino).next().is_none().then_some((span.first, span.end))
-    }
-
-    /// Whether the kernel may keep all pages of this write locked until its reply.
-    pub(super) fn locks_written_pages(&self, write: &Request) -> bool {
-        self.files.is_old_kernel && !self.bypasses_pages(write)
+        self.drains.watch(now, id, self.is_under_quota(ino));
     }
 
     /// See [`Drains::skip_pages`].
@@ -576,10 +548,9 @@ impl KernelCache {
         !self.files.pages(ino).is_empty()
     }
 
-    /// A range that encloses those pages.
-    pub(super) fn cached_bytes(&self, ino: InodeId) -> Range<u64> {
-        let Span { first, end } = self.files.pages(ino);
-        first.saturating_mul(PAGE_BYTES)..end.saturating_mul(PAGE_BYTES)
+    /// An upper bound on the size of those pages.
+    pub(super) fn cached_bytes(&self, ino: InodeId) -> u64 {
+        self.files.get(ino).map_or(0, |file| file.page_count() * PAGE_BYTES)
     }
 
     /// Whether the kernel may have stale pages of the file. `leased` is whether the lease under

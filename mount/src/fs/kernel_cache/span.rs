@@ -27,6 +27,10 @@ impl Span {
         self.first >= self.end
     }
 
+    pub fn length(self) -> u64 {
+        self.end.saturating_sub(self.first)
+    }
+
     pub fn overlaps(self, other: Span) -> bool {
         !self.intersection(other).is_empty()
     }

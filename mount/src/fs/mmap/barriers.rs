@@ -2,9 +2,7 @@
 //! dropped, a file's pages. They serve these purposes:
 //!
 //! - **File locks cover shared mappings.** Dirty pages are written back before an unlock: those of
-//!   the locked file, and for an exclusive lock those of all files, which it may protect too. Pages
-//!   that have no shadow copy (see [`crate::fs::mmap::shadow_pages`]) are dropped before a lock is
-//!   granted. As a result, the kernel rereads a file whenever a lock on it moves between mounts.
+//!   the locked file, and for an exclusive lock those of all files, which it may protect too.
 //! - **Write delegations cover them too.** Dirty pages are written back before one is returned.
 //! - **Renaming a directory commits the stores below it,** like other writes.
 //! - **Direct I/O is ordered after earlier stores,** which Linux ensures only from 6.6 on.
@@ -60,10 +58,9 @@ pub enum Blocked {
     Request(Pending),
     /// The reply that grants a lock.
     Grant { token: u64 },
-    /// The recall of a write delegation.
-    Recall { id: u64, ino: InodeId },
-    /// The acknowledgment of a recall, for which the file's pages need twins.
-    ReadRecall { id: u64, ino: InodeId },
+    /// The recall of a write delegation. If an exclusive claim takes the delegation's place, the
+    /// recall goes ahead, which takes its `id`, and the barrier holds back the claim's release.
+    Recall { id: Option<u64>, ino: InodeId, is_claimed: bool },
     /// The discarding of shadow copies.
     Eviction(Eviction),
     /// A flush for the mount process.
@@ -78,12 +75,12 @@ pub enum Blocked {
 /// The queued writebacks that a barrier waits for.
 #[derive(Debug)]
 pub enum AwaitedStores {
-    /// Until all of this file's have read their twins.
-    Twins(InodeId),
     /// Until each file's detached ones are done, up to this token.
     Detached(Vec<(InodeId, u64)>),
     /// Until this file's claim is released.
     Claim(InodeId),
+    /// Until the request for this file's write delegation is answered.
+    Delegation(InodeId),
 }
 
 /// Invalidations for all of a file but the `locked` ranges of pages, on which they would block.
@@ -127,21 +124,33 @@ impl Barriers {
         })
     }
 
-    pub fn delays_write_recall(&self, file: InodeId) -> bool {
-        self.blocked.values().any(|it| matches!(it, Blocked::Recall { ino, .. } if *ino == file))
+    /// Lets the claim that is being requested replace the file's recalled write delegation.
+    pub fn mark_claimed(&mut self, file: InodeId) {
+        for blocked in self.blocked.values_mut() {
+            if let Blocked::Recall { ino, is_claimed, .. } = blocked {
+                *is_claimed |= *ino == file;
+            }
+        }
     }
 
-    pub fn delays_read_recall(&self, file: InodeId) -> bool {
+    /// Whether the file's claim replaces its write delegation until a drain is complete.
+    pub fn is_claimed(&self, file: InodeId) -> bool {
         let mut all = self.blocked.values();
-        all.any(|it| matches!(it, Blocked::ReadRecall { ino, .. } if *ino == file))
+        all.any(|it| matches!(*it, Blocked::Recall { ino, is_claimed: true, .. } if ino == file))
+    }
+
+    /// Takes the ID of a recall that the file's claim lets go ahead.
+    pub fn take_claimed_recall(&mut self, file: InodeId) -> Option<u64> {
+        self.blocked.values_mut().find_map(|blocked| match blocked {
+            Blocked::Recall { id, ino, is_claimed: true } if *ino == file => id.take(),
+            _ => None,
+        })
     }
 
     /// The IDs of the file's delayed recalls.
     pub fn recalls_of(&self, file: InodeId) -> impl Iterator<Item = u64> {
         self.blocked.values().filter_map(move |blocked| match *blocked {
-            Blocked::Recall { id, ino } | Blocked::ReadRecall { id, ino } if ino == file => {
-                Some(id)
-            }
+            Blocked::Recall { id, ino, .. } if ino == file => id,
             _ => None,
         })
     }
@@ -255,9 +264,7 @@ impl Barriers {
 
     /// Discards the recalls of a lost session. Returns the barriers that were waiting for space.
     pub fn on_session_lost(&mut self) -> Vec<u64> {
-        self.blocked.retain(|_, blocked| {
-            !matches!(blocked, Blocked::Recall { .. } | Blocked::ReadRecall { .. })
-        });
+        self.blocked.retain(|_, blocked| !matches!(blocked, Blocked::Recall { .. }));
         self.awaiting.retain(|id, _| self.blocked.contains_key(id));
         let space =
             self.blocked.iter().filter(|(_, blocked)| matches!(blocked, Blocked::Space { .. }));

@@ -63,19 +63,6 @@ impl Diff {
         ranges.into_iter().map(diff).collect()
     }
 
-    /// Takes a missing twin from `file`, which is the file's data from `start` on.
-    pub fn against(&self, start: u64, file: &[u8]) -> Vec<Diff> {
-        if self.twin.is_some() {
-            return vec![self.clone()];
-        }
-        self.changed_pages(|offset, new| {
-            let rest = file.get((offset - start) as usize..).unwrap_or_default();
-            let mut twin = rest[..rest.len().min(new.len())].to_vec();
-            twin.resize(new.len(), 0);
-            Some(twin)
-        })
-    }
-
     /// Whether `file`, the data from `start` on, has a third value or none in a changed byte.
     pub fn conflicts_with(&self, start: u64, file: &[u8]) -> bool {
         let Some(twin) = &self.twin else { return false };

@@ -9,16 +9,13 @@
 //! - `block_counts`: until then, the file may seem to have no data.
 //! - `writeback_queue`: the kernel does not repeat a writeback that fails.
 //! - `claims`: a program may exit while the mount still holds its stores.
-//! - `lease_gaps`: the file may change unnoticed under pages that have no shadow copy.
 
 pub(super) mod barriers;
 pub(super) mod block_counts;
 pub(super) mod claims;
 pub(crate) mod diff;
-pub(super) mod lease_gaps;
-mod lock_edges;
+mod exclusive_locks;
 mod page_bitmap;
-mod page_digests;
 pub mod reservations;
 pub mod shadow_pages;
 mod shadow_table;

@@ -408,12 +408,6 @@ impl MappedSpace {
         (before - self.count) * PAGE_BYTES
     }
 
-    /// The ranges of a file's pages that delayed reads keep locked.
-    pub(crate) fn locked_pages(&self, ino: InodeId) -> impl Iterator<Item = (u64, u64)> {
-        let reads = self.delayed.values().filter(move |read| read.ino == ino);
-        reads.map(|read| touched(read.range.offset, read.range.end()))
-    }
-
     /// The number of bytes to reserve for the read `token`.
     pub fn needed(&self, token: u64) -> Option<u64> {
         self.delayed.get(&token).map(|delayed| delayed.pages.len() as u64 * PAGE_BYTES)

@@ -11,10 +11,9 @@
 //!   for `O_WRONLY`, `O_APPEND` and `O_DIRECT`. The affected pages are dropped before and after
 //!   a direct write, but in between a page fault can reread the old data.
 //!
-//! In both cases, while the file is open for writing, the mount stores a shadow copy of each page
-//! that the kernel reads. Under a delegation a page may lack one; see `fs/evictions.rs`. Such pages
-//! are dropped before a direct write begins, and before a lock is granted, so that locked bytes are
-//! safe even if the delegation expires; see [`ShadowPages::has_unshadowed`].
+//! In both cases, while the file is open for reading and writing, the mount stores a shadow copy of
+//! each page that the kernel reads. Pages without one are dropped before either case begins; see
+//! `fs/evictions.rs`.
 //!
 //! Storing small integers changes only some bytes of each, which leaves hundreds of runs per page.
 //! Such pages go to the client together with their shadow copies, and it merges the changes into
@@ -38,8 +37,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
 use super::diff::Diff;
-use super::lock_edges::LockEdges;
-use super::page_digests::{PageDigest, PageDigests};
+use super::exclusive_locks::ExclusiveLocks;
 use super::shadow_table::{PAGE_BYTES, PageKey, ShadowTable};
 use crate::fs::request_state::PageChange;
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
@@ -62,24 +60,6 @@ pub(crate) struct Eviction {
     last_sequence: u64,
 }
 
-/// Shadow copies that are being read from the file, because the kernel cannot drop their pages.
-#[derive(Debug)]
-pub(crate) struct ShadowRestore {
-    pub ino: InodeId,
-    /// The ID of the blocked drain.
-    pub drain: u64,
-    /// What is left to read.
-    pub bytes: Range<u64>,
-}
-
-/// The result of [`ShadowPages::evict`].
-#[derive(Debug, Default)]
-pub(crate) struct Evictions {
-    /// The files whose copies were discarded at once, and how often that has happened to each.
-    pub discarded: BTreeMap<InodeId, u64>,
-    pub to_drop: BTreeMap<InodeId, Eviction>,
-}
-
 /// The shadow pages, and the open files that may need them.
 #[derive(Debug, Default)]
 pub struct ShadowPages {
@@ -87,18 +67,10 @@ pub struct ShadowPages {
     writable: BTreeMap<Handle, WritableFile>,
     /// The same handles, by inode.
     files: BTreeMap<InodeId, BTreeSet<Handle>>,
-    /// Files open for writing that may have cached pages without a shadow copy. The kernel cached
-    /// those pages either before the file was opened for writing or under a write delegation, or
-    /// their copies were evicted.
+    /// Mappable files that may have cached pages without a shadow copy.
     unshadowed: BTreeSet<InodeId>,
     /// The files whose pages without a shadow copy are being dropped, by the ID of the drain.
     dropping: BTreeMap<u64, InodeId>,
-    /// For the files in either of those, a range that encloses these pages.
-    unshadowed_bytes: BTreeMap<InodeId, Range<u64>>,
-    /// For each file, the last copy that may differ from the file's data.
-    outdated: BTreeMap<InodeId, u64>,
-    /// See [`Evictions::discarded`].
-    discards: BTreeMap<InodeId, u64>,
     /// Files open for writing whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
     /// Files open for writing that have had no pages before this offset since they were punched or
@@ -107,8 +79,7 @@ pub struct ShadowPages {
     /// The pages for [`Self::take_zeroed`].
     zeroed: BTreeSet<(InodeId, u64)>,
     shadows: ShadowTable,
-    digests: PageDigests,
-    pub(crate) locks: LockEdges,
+    pub(crate) locks: ExclusiveLocks,
 }
 
 impl ShadowPages {
@@ -155,24 +126,6 @@ impl ShadowPages {
         self.has_unshadowed(ino) || self.dropping.values().any(|file| *file == ino)
     }
 
-    /// A range that encloses the pages of [`Self::may_have_unshadowed`].
-    pub(crate) fn unshadowed_bytes(&self, ino: InodeId) -> Option<Range<u64>> {
-        self.unshadowed_bytes.get(&ino).cloned().filter(|_| self.may_have_unshadowed(ino))
-    }
-
-    /// Called after an open, when the kernel has no pages outside these bytes.
-    pub(crate) fn on_opened_with(&mut self, ino: InodeId, cached: Range<u64>) {
-        if self.files.get(&ino).is_some_and(|handles| handles.len() == 1) {
-            self.unshadowed_bytes.insert(ino, cached);
-        }
-    }
-
-    fn add_unshadowed(&mut self, ino: InodeId, bytes: Range<u64>) {
-        let known = self.unshadowed_bytes(ino).unwrap_or(bytes.clone());
-        self.unshadowed_bytes.insert(ino, hull(&known, &bytes));
-        self.unshadowed.insert(ino);
-    }
-
     /// Called when the drain `id` begins to drop all pages of the file that lack a shadow copy.
     pub(crate) fn on_drain(&mut self, id: u64, ino: InodeId) {
         if self.unshadowed.remove(&ino) {
@@ -184,66 +137,48 @@ impl ShadowPages {
         self.dropping.remove(&id);
     }
 
-    /// Records that the file may have changed underneath the pages that the kernel has now.
-    pub(crate) fn on_changed_elsewhere(&mut self, ino: InodeId) {
-        if self.is_writable(ino) {
-            self.outdated.insert(ino, self.shadows.last_sequence());
-        }
-    }
-
-    /// Adds the missing copies from the file's `data`, which begins at a page boundary.
-    pub(crate) fn restore(&mut self, ino: InodeId, offset: u64, data: &Bytes) {
-        for (key, _, part) in split_into_pages(ino, offset, data) {
-            if self.is_writable(ino) && self.shadows.get(key).is_none() {
-                self.shadows.insert(key, &data[part]);
-            }
-        }
-        self.on_changed_elsewhere(ino);
-    }
-
     pub(crate) fn memory(&self) -> usize {
         self.shadows.memory()
     }
 
-    /// If the copies exceed `budget`, evicts the oldest quarter.
-    pub(crate) fn evict(&mut self, budget: usize) -> Evictions {
-        let mut evictions = Evictions::default();
+    pub(crate) fn has_shadow(&self, ino: InodeId, offset: u64) -> bool {
+        self.shadows.get((ino, offset / PAGE_BYTES as u64)).is_some()
+    }
+
+    pub(crate) fn last_sequence(&self) -> u64 {
+        self.shadows.last_sequence()
+    }
+
+    /// Encodes the copies that are newer than `sequence`, for [`Self::inherit`].
+    pub(crate) fn encode_since(&self, sequence: u64) -> Vec<u8> {
+        self.shadows.encode_since(sequence)
+    }
+
+    /// Takes over the copies of all pages of the open files from the previous process.
+    pub(crate) fn inherit(&mut self, encoded: &[u8]) {
+        let files = BTreeSet::from_iter(self.mappable_files());
+        if self.shadows.load(encoded, |ino| files.contains(&ino)) {
+            self.unshadowed.clear();
+        }
+    }
+
+    /// If the copies exceed `budget`, chooses the oldest quarter for eviction.
+    pub(crate) fn evict(&mut self, budget: usize) -> Vec<Eviction> {
         if self.shadows.kept_memory() <= budget {
-            return evictions;
+            return Vec::new();
         }
 
+        let mut evictions = BTreeMap::new();
         let last_sequence = self.shadows.last_sequence();
         while self.shadows.kept_memory() > budget / 4 * 3
-            && let Some(((ino, page), shadow)) = self.shadows.choose_oldest()
+            && let Some((ino, page)) = self.shadows.choose_oldest()
         {
-            let is_whole = shadow.bytes.len() == PAGE_BYTES;
-            let matches_file = self.outdated.get(&ino).is_none_or(|last| shadow.sequence > *last)
-                && !shadow.may_be_zeroed()
-                && !self.has_mapping_and_direct_writer(ino);
             let bytes = page * PAGE_BYTES as u64..(page + 1) * PAGE_BYTES as u64;
-            // A digest cannot follow the kernel's size within a page.
-            let needs_copy =
-                self.locks.is_near_edge(ino, page) || !is_whole && self.is_mappable(ino);
-
-            if matches_file && !needs_copy {
-                let shadow = self.shadows.remove((ino, page)).expect("it was just chosen");
-                if self.is_mappable(ino) {
-                    self.digests.insert((ino, page), &shadow.bytes);
-                }
-                self.add_unshadowed(ino, bytes);
-                evictions.discarded.insert(ino, 0);
-            } else {
-                let new = Eviction { ino, bytes: bytes.clone(), last_sequence };
-                let eviction = evictions.to_drop.entry(ino).or_insert(new);
-                eviction.bytes = hull(&eviction.bytes, &bytes);
-            }
+            let new = Eviction { ino, bytes: bytes.clone(), last_sequence };
+            let eviction = evictions.entry(ino).or_insert(new);
+            eviction.bytes = hull(&eviction.bytes, &bytes);
         }
-
-        self.digests.trim(budget / 2);
-        for (ino, count) in &mut evictions.discarded {
-            *count = *self.discards.entry(*ino).and_modify(|count| *count += 1).or_insert(1);
-        }
-        evictions
+        evictions.into_values().collect()
     }
 
     /// Called when the kernel has dropped the pages, and their writebacks have arrived.
@@ -306,33 +241,32 @@ impl ShadowPages {
                 self.close(*handle);
                 return None;
             }
-            Request::Read { ino, range, paged: true, .. } if self.is_writable(*ino) => {
+            Request::Read { ino, range, paged: true, .. } if self.is_mappable(*ino) => {
                 self.used.insert(*ino);
                 // The kernel is rereading these pages, so the pages' existing shadow copies are
                 // obsolete.
                 self.discard_shadows(*ino, range.offset..range.end());
                 if !self.needs_shadows(*ino, has_write_delegation) {
-                    self.add_unshadowed(*ino, range.offset..range.end());
+                    self.unshadowed.insert(*ino);
                     return None;
                 }
                 PageChange::Read(*ino, *range)
             }
-            Request::Write {
-                ino,
-                offset,
-                bytes,
-                kind: kind @ (WriteKind::At | WriteKind::Mapped),
-                ..
-            } if self.is_writable(*ino) => {
-                self.used.extend((*kind == WriteKind::At).then_some(*ino));
+            Request::Write { ino, offset, bytes, kind, .. } if self.is_mappable(*ino) => {
+                let is_call = *kind != WriteKind::Mapped;
+                if is_call {
+                    self.used.insert(*ino);
+                }
                 // If write(2) covers a whole page, the kernel caches that page without sending a
                 // READ, so the shadow copy has to come from the written data.
-                let mut cached = *kind == WriteKind::At && bytes.len() >= PAGE_BYTES;
+                let mut cached = is_call && bytes.len() >= PAGE_BYTES;
                 if cached && !self.needs_shadows(*ino, has_write_delegation) {
-                    self.add_unshadowed(*ino, *offset..offset + bytes.len() as u64);
+                    self.unshadowed.insert(*ino);
                     cached = false;
                 }
-                if !cached && !self.has_shadows(*ino) && !self.digests.has_file(*ino) {
+                if cached {
+                    self.add_written_pages(*ino, *offset, bytes);
+                } else if !self.has_shadows(*ino) {
                     return None;
                 }
                 if *kind == WriteKind::Mapped {
@@ -353,18 +287,30 @@ impl ShadowPages {
                 PageChange::Written { ino: *ino, offset: *offset, bytes: bytes.clone(), cached }
             }
             Request::Allocate { ino, range, mode, .. }
-                if self.is_writable(*ino) && !matches!(mode, AllocateMode::Reserve { .. }) =>
+                if self.is_mappable(*ino) && !matches!(mode, AllocateMode::Reserve { .. }) =>
             {
                 PageChange::Zeroed(*ino, range.offset..range.end())
             }
             Request::SetAttributes { ino, set: SetAttributes { size: Some(size), .. } }
             | Request::Truncate { ino, set: SetAttributes { size: Some(size), .. }, .. }
-                if self.is_writable(*ino) =>
+                if self.is_mappable(*ino) =>
             {
                 PageChange::Zeroed(*ino, *size..u64::MAX)
             }
             _ => return None,
         })
+    }
+
+    /// Applications can store into these pages before the write has its reply.
+    fn add_written_pages(&mut self, ino: InodeId, offset: u64, bytes: &Bytes) {
+        let pages = split_into_pages(ino, offset, bytes);
+        for (key, _, part) in pages.filter(|(.., part)| part.len() == PAGE_BYTES) {
+            match self.shadows.get(key) {
+                // The write may have replaced a page that an eviction has dropped.
+                Some(_) => self.shadows.renew(key),
+                None => self.shadows.insert(key, &bytes[part]),
+            }
+        }
     }
 
     /// The shadow copies in the range, one after another.
@@ -379,7 +325,6 @@ impl ShadowPages {
             return;
         }
 
-        self.digests.remove(ino, bytes.clone());
         for key in self.shadows.keys(ino, bytes.clone()) {
             self.shadows.change(key, |shadow| {
                 let start = bytes.start.saturating_sub(key.1 * PAGE_BYTES as u64) as usize;
@@ -399,7 +344,7 @@ impl ShadowPages {
             (Some(PageChange::Opened(_, mode)), Reply::Created(handle, attributes)) => {
                 self.open(*handle, Some(attributes.ino), mode)
             }
-            (Some(PageChange::Read(ino, range)), Reply::Bytes(bytes)) if self.is_writable(ino) => {
+            (Some(PageChange::Read(ino, range)), Reply::Bytes(bytes)) if self.is_mappable(ino) => {
                 let pages = range.length.div_ceil(PAGE_BYTES as u64) as usize;
                 for page in 0..pages {
                     let from = (page * PAGE_BYTES).min(bytes.len());
@@ -409,29 +354,20 @@ impl ShadowPages {
                 }
             }
             (Some(PageChange::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
-                if range.start == 0 && self.is_writable(ino) {
+                if range.start == 0 && self.is_mappable(ino) {
                     self.emptied.insert(ino, range.end - range.end % PAGE_BYTES as u64);
                 }
                 self.zero(ino, range)
             }
-            (Some(PageChange::Written { ino, offset, bytes, cached }), Reply::Written(_))
-                if self.is_writable(ino) =>
-            {
+            (Some(PageChange::Written { ino, offset, bytes, .. }), Reply::Written(_)) => {
                 for (key, offset_in_page, part) in split_into_pages(ino, offset, &bytes) {
-                    self.digests.on_written(key, &bytes[part.clone()]);
-                    if cached && part.len() == PAGE_BYTES {
-                        if self.shadows.get(key).is_none() {
-                            self.shadows.insert(key, &bytes[part]);
-                            continue;
-                        }
-                        // The write may have replaced a page that an eviction has dropped.
-                        self.shadows.renew(key);
-                    }
                     self.shadows.change(key, |shadow| {
-                        let end = offset_in_page + part.len();
-                        let copy = shadow.bytes.to_mut();
-                        copy.resize(copy.len().max(end), 0);
-                        copy[offset_in_page..end].copy_from_slice(&bytes[part]);
+                        let (new, end) = (&bytes[part.clone()], offset_in_page + part.len());
+                        if shadow.bytes.get(offset_in_page..end) != Some(new) {
+                            let copy = shadow.bytes.to_mut();
+                            copy.resize(copy.len().max(end), 0);
+                            copy[offset_in_page..end].copy_from_slice(new);
+                        }
                         self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
                     });
                 }
@@ -448,12 +384,6 @@ impl ShadowPages {
         })
     }
 
-    /// The offsets and digests of the pages that have no twins, if all are known.
-    pub(crate) fn digests(&self, ino: InodeId, parts: &[Diff]) -> Option<Vec<(u64, PageDigest)>> {
-        let pages = parts.iter().filter(|part| part.twin.is_none()).flat_map(Diff::pages);
-        pages.map(|(at, _)| Some((at, self.digests.get((ino, at / PAGE_BYTES as u64))?))).collect()
-    }
-
     /// Diffs written-back data against the shadow pages, and returns the modified ranges with their
     /// file offsets. Pages without a shadow copy are returned in full.
     pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
@@ -463,10 +393,9 @@ impl ShadowPages {
 
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
-        self.shadows.check_invariants(|ino| self.is_writable(ino));
+        self.shadows.check_invariants(|ino| self.is_mappable(ino));
         assert_eq!(self.writable.len(), self.files.values().map(BTreeSet::len).sum::<usize>());
-        let files = self.unshadowed.iter().chain(self.outdated.keys());
-        assert!(files.chain(self.discards.keys()).all(|ino| self.is_writable(*ino)));
+        assert!(self.unshadowed.iter().all(|ino| self.is_mappable(*ino)));
     }
 
     fn has_shadows(&self, ino: InodeId) -> bool {
@@ -487,30 +416,30 @@ impl ShadowPages {
 
     pub(crate) fn open(&mut self, handle: Handle, ino: Option<InodeId>, mode: OpenMode) {
         let Some(ino) = ino else { return };
-        self.writable.insert(handle, WritableFile { ino, mode, is_flushed: false });
-        if !self.is_writable(ino) {
-            self.add_unshadowed(ino, 0..u64::MAX);
+        if mode.read && !self.is_mappable(ino) {
+            self.unshadowed.insert(ino);
         }
-        self.used.insert(ino);
+        if mode.read {
+            self.used.insert(ino);
+        }
+
+        self.writable.insert(handle, WritableFile { ino, mode, is_flushed: false });
         self.files.entry(ino).or_default().insert(handle);
     }
 
     /// Removes a released handle, and discards the file's shadow copies if this was the last
-    /// writable handle. No writeback can still need the shadow copies, because the kernel releases
+    /// mappable handle. No writeback can still need the shadow copies, because the kernel releases
     /// a handle only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
-        let Some(WritableFile { ino, mode, .. }) = self.writable.remove(&handle) else { return };
-        if mode.direct && self.has_shadows(ino) {
-            self.on_changed_elsewhere(ino);
-        }
+        let Some(WritableFile { ino, .. }) = self.writable.remove(&handle) else { return };
         let Some(handles) = self.files.get_mut(&ino) else { return };
         handles.remove(&handle);
         if handles.is_empty() {
             self.files.remove(&ino);
+        }
+
+        if !self.is_mappable(ino) {
             self.unshadowed.remove(&ino);
-            self.outdated.remove(&ino);
-            self.unshadowed_bytes.remove(&ino);
-            self.discards.remove(&ino);
             self.used.remove(&ino);
             self.emptied.remove(&ino);
             self.discard_shadows(ino, 0..u64::MAX);
@@ -518,7 +447,6 @@ impl ShadowPages {
     }
 
     fn zero(&mut self, ino: InodeId, range: Range<u64>) {
-        self.digests.remove(ino, range.clone());
         for key in self.shadows.keys(ino, range.clone()) {
             self.shadows.change(key, |shadow| {
                 let (start, length) = (key.1 * PAGE_BYTES as u64, shadow.bytes.len() as u64);
@@ -531,7 +459,6 @@ impl ShadowPages {
     }
 
     fn discard_shadows(&mut self, ino: InodeId, bytes: Range<u64>) {
-        self.digests.remove(ino, bytes.clone());
         for key in self.shadows.keys(ino, bytes) {
             self.shadows.remove(key);
         }
@@ -555,9 +482,7 @@ fn split_into_pages(
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
     use dfs_proto::types::ByteRange;
-    use dfs_proto::wire::namespace::{LockWait, SetLock};
 
     use super::*;
 
@@ -566,7 +491,7 @@ mod tests {
 
     fn opened() -> ShadowPages {
         let mut shadows = ShadowPages::default();
-        let mode = OpenMode { write: true, ..OpenMode::default() };
+        let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
         let change = shadows.on_request(&Request::Open { ino: INO, mode }, |_| false);
         shadows.on_reply(change, &Reply::Opened(HANDLE));
         assert!(shadows.is_writable(INO));
@@ -711,42 +636,43 @@ mod tests {
     }
 
     #[test]
-    fn bytes_between_locks_are_never_written() {
+    fn bytes_between_changes_are_never_written() {
         let mut shadows = opened();
-        shadows.on_write_back(INO);
-        for first in [0, 2] {
-            let (kind, mode, wait) = (LockKind::Fcntl, Some(LockMode::Exclusive), LockWait::Never);
-            let lock = SetLock {
-                kind,
-                key: 1,
-                range: LockRange { first, last: first },
-                mode,
-                wait,
-                pid: 1,
-            };
-            shadows.locks.on_request(1, &Request::SetLock { ino: INO, handle: HANDLE, lock });
-            shadows.locks.on_reply(1, &Reply::Done);
-        }
         read(&mut shadows, 0, 1 << 20, Vec::new(), false);
-        assert_eq!(shadows.evict(0).to_drop[&INO].bytes, 0..64 << 10);
         assert_eq!(changed(&mut shadows, 0, vec![1, 0, 1, 0]), [(0, vec![1]), (2, vec![1])]);
-        assert!(shadows.has_unshadowed(INO), "the next lock must drop the other pages");
     }
 
     #[test]
-    fn a_copy_that_may_differ_from_the_file_lives_as_long_as_its_page() {
+    fn a_copy_lives_as_long_as_its_page() {
         let mut shadows = opened();
-        shadows.on_write_back(INO);
         read(&mut shadows, 0, 4 * 4096, vec![7; 4 * 4096], false);
-        shadows.on_changed_elsewhere(INO);
-        assert!(shadows.evict(shadows.memory()).to_drop.is_empty());
-        let eviction = shadows.evict(shadows.memory() - 1).to_drop.remove(&INO).unwrap();
+        assert!(shadows.evict(shadows.memory()).is_empty());
+
+        let eviction = shadows.evict(shadows.memory() - 1).remove(0);
         assert_eq!(eviction.bytes, 0..2 * 4096);
         assert_eq!(changed(&mut shadows, 0, vec![7; 4 * 4096]), []);
+
         read(&mut shadows, 4096, 4096, vec![7; 4096], false);
         shadows.on_evicted(eviction);
         assert_eq!(changed(&mut shadows, 0, vec![7; 4 * 4096]), [(0, vec![7; 4096])]);
-        assert!(!shadows.may_have_unshadowed(INO));
+    }
+
+    #[test]
+    fn a_successor_gets_the_newer_copies_in_a_stable_format() {
+        let (mut old, mut new) = (opened(), opened());
+        read(&mut old, 0, 4096, vec![7; 4096], false);
+        let sequence = old.last_sequence();
+        read(&mut old, 4096, 4096, vec![8, 9], false);
+
+        let encoded = old.encode_since(sequence);
+        let [count, ino, page, length, marks] = [1, 5, 1, 2, 0].map(u64::to_le_bytes);
+        assert_eq!(encoded, [&count[..], &ino, &page, &length, &[8, 9], &marks].concat());
+
+        new.inherit(&encoded[..3]);
+        assert!(new.has_unshadowed(INO));
+        new.inherit(&encoded);
+        assert!(!new.has_unshadowed(INO));
+        assert_eq!(changed(&mut new, 4096, vec![8, 1]), [(4097, vec![1])]);
     }
 
     #[test]

@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use bytes::Bytes;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::codec;
 
 pub(super) const PAGE_BYTES: usize = 4096;
 /// The memory that a copy takes in the tables. A page of zeros takes no more.
@@ -13,6 +15,7 @@ static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 /// An inode and a page index.
 pub(super) type PageKey = (InodeId, u64);
+type EncodedPage = (PageKey, Bytes, Vec<bool>);
 
 /// A page as the kernel last read or wrote it. Bytes beyond the end of `bytes` are zeros.
 #[derive(Debug)]
@@ -121,15 +124,35 @@ impl ShadowTable {
     }
 
     /// Chooses the oldest copy for eviction. It stays in the table until it is removed.
-    pub fn choose_oldest(&mut self) -> Option<(PageKey, &ShadowPage)> {
+    pub fn choose_oldest(&mut self) -> Option<PageKey> {
         let (_, key) = self.kept.pop_first()?;
-        let page = &self.pages[&key];
-        self.kept_memory -= page.memory();
-        Some((key, page))
+        self.kept_memory -= self.pages[&key].memory();
+        Some(key)
     }
 
-    pub fn check_invariants(&self, is_writable: impl Fn(InodeId) -> bool) {
-        assert!(self.pages.keys().all(|(ino, _)| is_writable(*ino)));
+    /// Encodes the copies that are newer than `sequence`. Other releases read this format.
+    pub fn encode_since(&self, sequence: u64) -> Vec<u8> {
+        let newer = self.pages.iter().filter(|(_, page)| page.sequence > sequence);
+        let encoded: Vec<EncodedPage> = newer
+            .map(|(key, page)| (*key, page.bytes.to_vec().into(), page.beyond_size.clone()))
+            .collect();
+        codec::encode(&encoded, usize::MAX).expect("there is no limit")
+    }
+
+    /// Adds the result of [`Self::encode_since`] for some files. Returns whether it was valid.
+    pub fn load(&mut self, encoded: &[u8], is_wanted: impl Fn(InodeId) -> bool) -> bool {
+        let Ok(pages) = codec::decode::<Vec<EncodedPage>>(encoded, usize::MAX) else {
+            return false;
+        };
+
+        for (key, bytes, beyond_size) in pages.into_iter().filter(|(key, ..)| is_wanted(key.0)) {
+            self.add(key, ShadowPage { sequence: 0, bytes: bytes.to_vec().into(), beyond_size });
+        }
+        true
+    }
+
+    pub fn check_invariants(&self, is_mappable: impl Fn(InodeId) -> bool) {
+        assert!(self.pages.keys().all(|(ino, _)| is_mappable(*ino)));
         assert_eq!(self.memory, self.pages.values().map(ShadowPage::memory).sum::<usize>());
         assert!(self.kept.len() <= self.pages.len());
         assert_eq!(self.kept.len() == self.pages.len(), self.kept_memory == self.memory);

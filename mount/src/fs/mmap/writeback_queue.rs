@@ -17,15 +17,11 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, InodeId};
 
 use super::diff::Diff;
-use super::page_digests::PageDigest;
-use super::shadow_table::PAGE_BYTES;
 use crate::fs::requests::Handle;
 
 /// Limits on the writebacks in progress. A file that has none may always start one.
 const RUNNING_MAX: usize = 64;
 const RUNNING_BYTES_MAX: u64 = 64 << 20;
-/// How many of a file's writebacks may read their twins at a time, or ahead of their turn.
-const READS_MAX: usize = 16;
 
 /// The error for stores that could undo what another mount has written. It is `EIO`.
 pub(crate) const OVERTAKEN: Status = Status::RightLost;
@@ -53,22 +49,16 @@ pub(crate) enum Cover {
 /// What a file's next step depends on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Conditions {
-    /// Whether the recall of a read delegation waits for the kernel.
-    pub is_recalled: bool,
     pub cover: Cover,
     /// See [`Claims::first_excluded`](super::claims::Claims::first_excluded).
     pub first_excluded: u64,
     pub awaits_claim: bool,
-    /// Whether the stores may be from before a gap in the lease.
-    pub has_crossed_gap: bool,
 }
 
 /// How a writeback was detached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Custody {
     Covered,
-    /// For a recall, with [`Cover::Unobtainable`].
-    Uncovered,
     /// During a stall, without cover.
     Late,
 }
@@ -84,8 +74,6 @@ pub(crate) struct QueuedWriteback {
     pub changes: Vec<Diff>,
     /// Those of the changes that may not have been written yet.
     pub parts: Vec<Diff>,
-    /// The offsets and digests of the twins that it arrived without, if all are known.
-    pub digests: Option<Vec<(u64, PageDigest)>>,
     /// The number of sessions that were lost before it arrived. No later one may write it.
     pub session: u64,
 }
@@ -95,9 +83,6 @@ pub(crate) struct QueuedWriteback {
 struct FileQueue {
     waiting: BTreeSet<u64>,
     running: BTreeSet<u64>,
-    /// Those in `waiting` whose twins must first be read from the file, and those that are reading.
-    twinless: BTreeSet<u64>,
-    reading: BTreeSet<u64>,
     attached: BTreeSet<u64>,
     detached: BTreeMap<u64, Custody>,
     /// Index of `detached`, and the length of the longest.
@@ -113,7 +98,6 @@ struct FileQueue {
 /// What to do next with a writeback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    ReadTwins,
     /// Like `Write`, unless the bytes have changed in the file.
     Check,
     Write,
@@ -127,6 +111,10 @@ pub(crate) struct WritebackQueue {
     running: usize,
     running_bytes: u64,
     detached_bytes: u64,
+    /// The last known [`lease_epoch`](dfs_client::internal::lease_epoch).
+    lease_epoch: Option<u64>,
+    /// The files that may have stores from before an outage. Their programs may have exited in it.
+    interrupted: BTreeSet<InodeId>,
 }
 
 impl QueuedWriteback {
@@ -136,15 +124,6 @@ impl QueuedWriteback {
 
     pub fn range(&self) -> ByteRange {
         ByteRange { offset: self.bytes.start, length: self.length() }
-    }
-
-    /// Whether `data`, the file's content in [`Self::range`], is known to have the missing twins.
-    pub fn has_twins_in(&self, data: &[u8]) -> bool {
-        let matches = |&(offset, digest): &(u64, PageDigest)| {
-            let start = (offset - self.bytes.start) as usize;
-            data.get(start..start + PAGE_BYTES).map(PageDigest::of) == Some(digest)
-        };
-        self.digests.as_ref().is_some_and(|digests| digests.iter().all(matches))
     }
 
     fn overlaps(&self, bytes: &Range<u64>) -> bool {
@@ -157,8 +136,6 @@ impl FileQueue {
         FileQueue {
             waiting: BTreeSet::new(),
             running: BTreeSet::new(),
-            twinless: BTreeSet::new(),
-            reading: BTreeSet::new(),
             attached: BTreeSet::new(),
             detached: BTreeMap::new(),
             by_offset: BTreeSet::new(),
@@ -167,12 +144,6 @@ impl FileQueue {
             failure: None,
             paused_until: None,
         }
-    }
-
-    fn next_read(&self, is_recalled: bool) -> Option<u64> {
-        let token = *self.twinless.iter().find(|token| !self.reading.contains(token))?;
-        let is_due = is_recalled || self.waiting.range(..token).nth(READS_MAX).is_none();
-        (is_due && self.reading.len() < READS_MAX).then_some(token)
     }
 }
 
@@ -220,22 +191,10 @@ impl WritebackQueue {
         self.files.get(&ino).is_some_and(|file| file.attached.range(..token).next().is_some())
     }
 
-    pub fn has_file(&self, ino: InodeId) -> bool {
-        self.files.contains_key(&ino)
-    }
-
     /// Whether the file's newest attached writeback [is unawaited](QueuedWriteback::is_unawaited).
     pub fn has_unawaited(&self, ino: InodeId) -> bool {
         let newest = self.files.get(&ino).and_then(|file| file.attached.last());
         newest.is_some_and(|token| self.by_token[token].is_unawaited)
-    }
-
-    pub fn is_writing(&self, ino: InodeId) -> bool {
-        self.files.get(&ino).is_some_and(|file| !file.running.is_empty())
-    }
-
-    pub fn lacks_twins(&self, ino: InodeId) -> bool {
-        self.files.get(&ino).is_some_and(|file| !file.twinless.is_empty())
     }
 
     pub fn is_stalled(&self, ino: InodeId) -> bool {
@@ -257,62 +216,54 @@ impl WritebackQueue {
     }
 
     /// Adds a writeback. Its file counts as stalled if nothing progresses until `stall` is over.
-    pub fn add(&mut self, token: u64, new: QueuedWriteback, lacks_twins: bool, stall: Countdown) {
+    pub fn add(&mut self, token: u64, new: QueuedWriteback, stall: Countdown) {
         let file = self.files.entry(new.ino).or_insert_with(|| FileQueue::new(stall));
         file.waiting.insert(token);
         file.attached.insert(token);
-        if lacks_twins {
-            file.twinless.insert(token);
-        }
         self.by_token.insert(token, new);
     }
 
-    /// Returns the file's next step, and records it as taken. Its writebacks are detached while it
-    /// is recalled, and up to `stalled_bytes_max` while it is stalled.
+    /// Notices outages. `mappable` lists the files whose stores other mounts do not wait for.
+    pub fn set_lease_epoch(&mut self, new: Option<u64>, mappable: impl FnOnce() -> Vec<InodeId>) {
+        let old = std::mem::replace(&mut self.lease_epoch, new);
+        if old.is_some() && old != new {
+            self.interrupted = mappable().into_iter().collect();
+        }
+    }
+
+    /// Returns the file's next step, and records it as taken. While it is stalled, its writebacks
+    /// are detached, up to `stalled_bytes_max`.
     pub fn poll(
         &mut self,
         ino: InodeId,
         conditions: Conditions,
         stalled_bytes_max: u64,
     ) -> Option<(u64, Step)> {
-        let Conditions { is_recalled, cover, first_excluded, awaits_claim, has_crossed_gap } =
-            conditions;
+        let Conditions { cover, first_excluded, awaits_claim } = conditions;
         let share = RUNNING_MAX.div_ceil(self.files.len().max(1));
         let file = self.files.get_mut(&ino)?;
 
-        if let Some(&token) = file.attached.first() {
-            let is_stalled = file.stall.is_none() && self.detached_bytes < stalled_bytes_max;
-            let is_due = is_recalled && cover != Cover::Missing && !file.twinless.contains(&token);
-            let is_late = is_stalled && !is_due && cover != Cover::Present;
+        let is_stalled = file.stall.is_none() && self.detached_bytes < stalled_bytes_max;
+        if is_stalled && let Some(&token) = file.attached.first() {
+            let custody = if cover == Cover::Present { Custody::Covered } else { Custody::Late };
             // A running attempt would escape the check. New ones would prolong the wait for it.
-            if is_late && file.running.contains(&token) {
+            if custody == Custody::Late && file.running.contains(&token) {
                 return None;
             }
-            if is_due || is_stalled {
-                let writeback = &self.by_token[&token];
-                let custody = match cover {
-                    Cover::Present => Custody::Covered,
-                    _ if is_late => Custody::Late,
-                    _ => Custody::Uncovered,
-                };
-                file.attached.remove(&token);
-                file.detached.insert(token, custody);
-                file.by_offset.insert((writeback.bytes.start, token));
-                file.longest = file.longest.max(writeback.length());
-                self.detached_bytes += writeback.length();
-                return Some((token, Step::Detach));
-            }
+
+            let writeback = &self.by_token[&token];
+            file.attached.remove(&token);
+            file.detached.insert(token, custody);
+            file.by_offset.insert((writeback.bytes.start, token));
+            file.longest = file.longest.max(writeback.length());
+            self.detached_bytes += writeback.length();
+            return Some((token, Step::Detach));
         }
 
         if file.paused_until.is_some() {
             return None;
         }
-        if let Some(token) = file.next_read(is_recalled) {
-            file.reading.insert(token);
-            return Some((token, Step::ReadTwins));
-        }
-
-        let token = *file.waiting.first().filter(|token| !file.twinless.contains(token))?;
+        let token = *file.waiting.first()?;
         let next = &self.by_token[&token];
         let has_room = self.running < RUNNING_MAX
             && self.running_bytes < RUNNING_BYTES_MAX
@@ -327,7 +278,7 @@ impl WritebackQueue {
             Some(Custody::Late) => Step::Check,
             // An attempt that an outage has interrupted could otherwise land at any later time.
             None if next.is_unawaited && awaits_claim => return None,
-            _ if next.is_unawaited && has_crossed_gap => Step::Check,
+            _ if next.is_unawaited && self.interrupted.contains(&ino) => Step::Check,
             _ => Step::Write,
         };
 
@@ -336,16 +287,6 @@ impl WritebackQueue {
         self.running += 1;
         self.running_bytes += next.length();
         Some((token, step))
-    }
-
-    /// Replaces the writeback's changes with some that are ready to be written.
-    pub fn set_changes(&mut self, token: u64, changes: Vec<Diff>) {
-        let writeback = self.by_token.get_mut(&token).expect("the writeback is queued");
-        (writeback.parts, writeback.changes) = (changes.clone(), changes);
-
-        let file = self.files.get_mut(&writeback.ino).expect("its file has a queue");
-        file.twinless.remove(&token);
-        file.reading.remove(&token);
     }
 
     /// Records what a failed attempt may not have written.
@@ -376,7 +317,7 @@ impl WritebackQueue {
         let writeback = self.by_token.remove(&token).expect("the writeback is queued");
         let file = self.files.get_mut(&writeback.ino).expect("its file has a queue");
         file.failure = None;
-        for tokens in [&mut file.waiting, &mut file.twinless, &mut file.attached] {
+        for tokens in [&mut file.waiting, &mut file.attached] {
             tokens.remove(&token);
         }
         if file.detached.remove(&token).is_some() {
@@ -385,6 +326,9 @@ impl WritebackQueue {
         }
         if file.attached.is_empty() && file.detached.is_empty() {
             self.files.remove(&writeback.ino);
+            if self.lease_epoch.is_some() {
+                self.interrupted.remove(&writeback.ino);
+            }
         }
         writeback
     }
@@ -421,7 +365,6 @@ impl WritebackQueue {
     fn stop(&mut self, token: u64) -> &mut FileQueue {
         let writeback = &self.by_token[&token];
         let file = self.files.get_mut(&writeback.ino).expect("its file has a queue");
-        file.reading.remove(&token);
         if file.running.remove(&token) {
             self.running -= 1;
             self.running_bytes -= writeback.length();
@@ -436,7 +379,7 @@ mod tests {
 
     use super::*;
 
-    fn add(queue: &mut WritebackQueue, token: u64, ino: u64, bytes: Range<u64>, lacks_twins: bool) {
+    fn add(queue: &mut WritebackQueue, token: u64, ino: u64, bytes: Range<u64>) {
         let parts = vec![Diff::plain((bytes.start, vec![token as u8].into()))];
         let (ino, handle) = (InodeId(ino), Handle(1));
         let new = QueuedWriteback {
@@ -447,20 +390,14 @@ mod tests {
             is_unawaited: false,
             changes: parts.clone(),
             parts,
-            digests: None,
             session: 0,
         };
-        queue.add(token, new, lacks_twins, Countdown::new(Time(0), Duration::from_secs(8)));
+        queue.add(token, new, Countdown::new(Time(0), Duration::from_secs(8)));
     }
 
-    fn steps(queue: &mut WritebackQueue, is_recalled: bool) -> Vec<(u64, Step)> {
-        let conditions = Conditions {
-            is_recalled,
-            cover: Cover::Present,
-            first_excluded: u64::MAX,
-            awaits_claim: false,
-            has_crossed_gap: false,
-        };
+    fn steps(queue: &mut WritebackQueue) -> Vec<(u64, Step)> {
+        let conditions =
+            Conditions { cover: Cover::Present, first_excluded: u64::MAX, awaits_claim: false };
         let next = || queue.files().into_iter().find_map(|ino| queue.poll(ino, conditions, 20));
         let steps = std::iter::from_fn(next).collect();
         queue.check_invariants();
@@ -471,35 +408,25 @@ mod tests {
     fn another_file_overtakes_a_backlog() {
         for (length, started) in [(1, RUNNING_MAX), (RUNNING_BYTES_MAX / 4, 4)] {
             let mut queue = WritebackQueue::default();
-            (0..100).for_each(|n| add(&mut queue, n, 5, n * length..(n + 1) * length, false));
-            assert_eq!(steps(&mut queue, false).len(), started);
-            add(&mut queue, 100, 6, 0..1, false);
-            assert_eq!(steps(&mut queue, false), [(100, Step::Write)]);
+            (0..100).for_each(|n| add(&mut queue, n, 5, n * length..(n + 1) * length));
+            assert_eq!(steps(&mut queue).len(), started);
+            add(&mut queue, 100, 6, 0..1);
+            assert_eq!(steps(&mut queue), [(100, Step::Write)]);
         }
     }
 
     #[test]
     fn a_retry_precedes_later_stores_to_its_page() {
         let mut queue = WritebackQueue::default();
-        add(&mut queue, 1, 5, 0..10, false);
-        assert_eq!(steps(&mut queue, false), [(1, Step::Write)]);
+        add(&mut queue, 1, 5, 0..10);
+        assert_eq!(steps(&mut queue), [(1, Step::Write)]);
         queue.retry(1, Time(9), Status::TimedOut);
-        add(&mut queue, 2, 5, 0..10, false);
-        add(&mut queue, 3, 5, 0..10, false);
-        assert_eq!(steps(&mut queue, false), [(1, Step::Detach), (2, Step::Detach)], "the limit");
+        add(&mut queue, 2, 5, 0..10);
+        add(&mut queue, 3, 5, 0..10);
+        assert_eq!(steps(&mut queue), [(1, Step::Detach), (2, Step::Detach)], "the limit");
         let overlay = queue.overlay(InodeId(5), 9..20, 4);
         assert_eq!(Vec::from_iter(overlay.iter().map(|diff| diff.bytes[0])), [1, 2]);
         queue.on_deadline(Time(9));
-        assert_eq!(steps(&mut queue, false), [(1, Step::Write)]);
-    }
-
-    #[test]
-    fn a_recall_detaches_writebacks_once_they_have_twins() {
-        let mut queue = WritebackQueue::default();
-        (0..100).for_each(|n| add(&mut queue, n, 5, n..n + 1, true));
-        assert_eq!(steps(&mut queue, true).len(), READS_MAX);
-        queue.set_changes(0, Vec::new());
-        let next = (READS_MAX as u64, Step::ReadTwins);
-        assert_eq!(steps(&mut queue, true), [(0, Step::Detach), next, (0, Step::Write)]);
+        assert_eq!(steps(&mut queue), [(1, Step::Write)]);
     }
 }

@@ -3,6 +3,7 @@
 //! These tests use private descriptor tables. Otherwise the child processes of other tests would
 //! close their copies of our files, and block on a paused mount.
 
+mod arrays;
 mod load;
 mod obstacles;
 mod recovery;

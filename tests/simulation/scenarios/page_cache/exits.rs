@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dfs_client::internal::Environment;
 use dfs_client::{Call, Reply};
+use dfs_node::internal::{excludes_others, may_buffer};
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::random::Random;
 use dfs_proto::types::{ByteRange, InodeId, ROOT};
@@ -114,6 +115,17 @@ impl Finished {
         mounts.find(|it| !self.run.world.mount(*it).files_with_covered_stores().is_empty())
     }
 
+    /// A mount that has a claim, and is still writing.
+    fn claimant(&mut self) -> Option<Pid> {
+        self.mounts.into_iter().find(|mount| {
+            let session = self.run.world.mount(*mount).session();
+            self.run.world.nodes().map(|(_, node)| node.namespace()).all(|namespace| {
+                may_buffer(namespace, session, self.ino)
+                    && !excludes_others(namespace, session, self.ino)
+            })
+        })
+    }
+
     fn read_with_library(&mut self) {
         let range = ByteRange { offset: 0, length: self.expected.len() as u64 };
         let found = self.run.call_ok(self.library, Call::Read { ino: self.ino, range });
@@ -181,8 +193,8 @@ fn stores_precede_whatever_follows_the_exit() {
 /// Runs the test with a job that has left stores in a mount, which is paused.
 fn with_paused_holder(test: impl Fn(&mut Finished, Pid)) {
     for_seeds(3, |seed, _, load| {
-        let mut jobs = (0..50).map(|n| Finished::new(50 * seed + n, Linux::V6_18, load));
-        let found = jobs.find_map(|mut job| Some((job.holder()?, job)));
+        let mut jobs = (0..50).map(|n| Finished::new(50 * seed + n, Linux::V6_12, load));
+        let found = jobs.find_map(|mut job| Some((job.claimant()?, job)));
         let (holder, mut job) = found.expect("some job exits before its stores are written");
 
         job.run.world.network.speed.ns_per_byte = 1;

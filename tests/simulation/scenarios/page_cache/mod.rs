@@ -10,7 +10,8 @@ pub mod jobs;
 mod parallel_writes;
 mod pauses;
 mod processes;
-mod ranks;
+mod quotas;
+pub mod ranks;
 mod records;
 mod verdict;
 mod waits;
@@ -47,7 +48,7 @@ fn start(seed: u64, linux: Linux) -> (Run, [Pid; 2]) {
     start_with(seed, linux, Level::OWN, None)
 }
 
-/// In half of the seeds, the caches have room for the shadow copies of only 1 to 16 pages.
+/// In half of the seeds, the caches have room for the twins of only 1 to 16 pages.
 fn cache_bytes(seed: u64) -> Option<usize> {
     let draw = Random::new(!seed).below(10);
     (draw < 5).then(|| 40 << 10 << draw)

@@ -1,9 +1,10 @@
 //! Mounts that lose their lease while they share mapped pages. A mount writes only bytes that its
-//! own programs have changed. If it cannot tell which those are, its own program gets the error.
+//! own programs have changed, and it loses none of those unless another mount has changed them too.
 
 use std::time::Duration;
 
 use dfs_client::Call;
+use dfs_node::internal::excludes_others;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::InodeId;
@@ -46,7 +47,7 @@ fn store_rows(run: &mut Run, mount: Pid, rank: u8) -> OpenFile {
 }
 
 impl Scene {
-    /// The first mount has no shadow copies of the first `cached` bytes.
+    /// The first mount has cached the first `cached` bytes before it maps them.
     fn new(seed: u64, linux: Linux, cache_bytes: Option<usize>, cached: u64) -> Self {
         let mut random = Random::new(seed);
         let level = if random.below(4) == 0 { Level::new(28) } else { Level::OWN };
@@ -91,16 +92,23 @@ impl Scene {
     }
 }
 
+/// The outage lasts until the second mount has stored its rows, for which it may have to revoke the
+/// first one's write delegation.
 fn share_rows_with_an_absent_mount(seed: u64, linux: Linux) -> Verdict {
     let mut random = Random::new(!seed);
     let mut scene = Scene::new(seed, linux, cache_bytes(seed), random.below(2 * SIZE as u64));
-    let healthy = scene.mounts[1];
+    let [absent, healthy] = scene.mounts;
+    let (session, ino) = (scene.run.world.mount(absent).session(), scene.file.ino);
+    let is_revoked =
+        scene.run.world.nodes().any(|(_, it)| excludes_others(it.namespace(), session, ino));
     scene.while_absent(|run| {
         let file = store_rows(run, healthy, 1);
         run_job(run, healthy, async move |kernel| kernel.sync(file).await);
     });
 
     let is_synced = scene.sync(Duration::from_secs(random.below(3)));
+    assert!(is_synced || is_revoked, "the outage has failed a sync");
+
     scene.run.run_for(5 * SECOND);
     let found = run_job(&mut scene.run, healthy, async |kernel| {
         kernel.read(open(&kernel, "array", O_RDONLY | O_DIRECT).await?, 0..SIZE as u64).await
@@ -146,7 +154,7 @@ fn stores_outlast_the_lease_if_nobody_changes_their_file() {
     });
 }
 
-/// Each mount owns half of the pages, and the first has room for few shadow copies.
+/// Each mount owns half of the pages, and the first has room for few twins.
 #[test]
 fn stores_outlast_the_lease_if_nobody_changes_their_pages() {
     for_seeds(10, |seed, linux, _| {
@@ -154,6 +162,10 @@ fn stores_outlast_the_lease_if_nobody_changes_their_pages() {
         let (mut run, mounts @ [absent, healthy]) =
             start_with(seed, linux, Level::OWN, Some(cache_bytes));
         let ino = create_with(&mut run, healthy, "array", &[OLD; SIZE]);
+        // A mount that had the file to itself would take its write delegation.
+        for mount in [absent, healthy] {
+            run_job(&mut run, mount, async |kernel| open(&kernel, "array", O_RDONLY).await);
+        }
         let (file, mapping) = run_job(&mut run, absent, async move |kernel| {
             let (file, mapping) = map_array(&kernel).await?;
             kernel.load(mapping, 0..SIZE as u64).await?;

@@ -1,17 +1,16 @@
-//! Ranks that store into one mapped array without locks. The array outgrows the shadow copies, and
-//! its writeback can take much longer than a call's timeout.
+//! Ranks that store into one mapped array without locks. The array outgrows the twins, and its
+//! writeback can take much longer than a call's timeout.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
-use dfs_client::Call;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::types::ROOT;
-use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, WriteAt};
-use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::{SetAttributes, WriteAt};
 use dfs_test_support::seeds;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR};
 
@@ -19,7 +18,7 @@ use super::arrays::check_content;
 use super::jobs::{Job, create_with, open, run_job};
 use super::verdict::Verdict;
 use super::{for_seeds, start, start_with};
-use crate::calls::{create_file, name};
+use crate::calls::create_file;
 use crate::kernel::{Kernel, Linux, Load, Mapping, OpenFile, PAGE};
 use crate::run::Run;
 use crate::world::SECOND;
@@ -37,6 +36,8 @@ pub async fn map_array(kernel: &Kernel) -> Result<(OpenFile, Mapping), Status> {
 struct Rank {
     number: u64,
     batch: u64,
+    /// How long each batch takes to compute.
+    pace: Option<Duration>,
     expected: Rc<RefCell<Vec<u8>>>,
     random: Random,
 }
@@ -51,6 +52,9 @@ impl Rank {
                 starts.sort_by_cached_key(|_| self.random.next());
             }
             for &start in &starts {
+                if let Some(pace) = self.pace {
+                    kernel.sleep(pace).await;
+                }
                 let end = size.min(start + self.batch);
                 let old = kernel.load(map, start..end).await?;
                 let own = start as usize..end as usize;
@@ -71,11 +75,43 @@ impl Rank {
     }
 }
 
+/// What disturbs the ranks.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Trouble {
+    None,
+    /// Each is shorter than `revoke_after`.
+    Outages,
+    TwinsEvictedEarly,
+}
+
+/// Cuts off or pauses one of the mounts for 5 to 60 s.
+fn interrupt(run: &mut Run, mounts: [Pid; 2], random: &mut Random) {
+    let (client, length) = (random.below(2) as usize, (5 + random.below(56)) * SECOND);
+    if random.below(3) == 0 {
+        run.world.pause(mounts[client]);
+        run.run_for(length);
+        return run.world.resume(mounts[client]);
+    }
+
+    let (host, loses_messages) = (run.plan.client_host(client), random.below(2) == 0);
+    (0..3).for_each(|node| run.world.block(host, node));
+    run.run_for(length);
+    for node in 0..3 {
+        if loses_messages {
+            run.world.drop_stalled(host, node);
+        }
+        run.world.unblock(host, node);
+    }
+}
+
 /// Returns the safeguards that the mounts have needed.
-fn update_array(seed: u64, linux: Linux, load: Load) -> Vec<&'static str> {
+pub fn update_array(seed: u64, linux: Linux, load: Load, trouble: Trouble) -> Vec<&'static str> {
     let mut random = Random::new(seed);
     let level = if random.below(5) == 0 { Level::new(26) } else { Level::OWN };
     let (mut run, mounts) = start_with(seed, linux, level, Some(128 << 10 << random.below(4)));
+    if trouble == Trouble::TwinsEvictedEarly {
+        mounts.into_iter().for_each(|mount| run.world.mount(mount).evict_twins_early());
+    }
     let size = 20 * PAGE + random.below(60 * PAGE);
     let mut content = random.bytes(size as usize);
     content[..random.below(size / 2) as usize].fill(0);
@@ -97,11 +133,16 @@ fn update_array(seed: u64, linux: Linux, load: Load) -> Vec<&'static str> {
         (mounts[index], file, mapping)
     });
     let load = if load == Load::Stalling { Load::Light } else { load };
+    let pace = (trouble == Trouble::Outages).then(|| Duration::from_millis(150_000 * batch / size));
     let jobs = Vec::from_iter((0..).zip(users).map(|(number, (mount, file, mapping))| {
         run.world.mount(mount).set_load(load);
-        let rank = Rank { number, batch, expected: expected.clone(), random: random.fork() };
+        let rank = Rank { number, batch, pace, expected: expected.clone(), random: random.fork() };
         Job::start(&mut run, mount, async move |kernel| rank.update(kernel, file, mapping).await)
     }));
+    for _ in 0..if trouble == Trouble::Outages { 3 } else { 0 } {
+        run.run_for(10 * SECOND + random.below(10 * SECOND));
+        interrupt(&mut run, mounts, &mut random);
+    }
     jobs.into_iter().for_each(|job| job.join(&mut run));
     check_content(&mut run, mounts[1], &expected.borrow());
     mounts.map(|mount| run.world.mount(mount).safeguards()).concat()
@@ -111,37 +152,72 @@ fn update_array(seed: u64, linux: Linux, load: Load) -> Vec<&'static str> {
 fn stores_to_different_bytes_survive_evictions() {
     let (seen, seeds) = (RefCell::new(BTreeSet::new()), RefCell::new(0));
     for_seeds(20, |seed, linux, load| {
-        seen.borrow_mut().extend(update_array(seed, linux, load));
+        seen.borrow_mut().extend(update_array(seed, linux, load, Trouble::None));
         *seeds.borrow_mut() += 1;
         Verdict::Correct
     });
-    for case in ["discarded_shadows", "evicted_pages", "twin_reads", "detached_writebacks"] {
-        assert!(seen.borrow().contains(case) || *seeds.borrow() < 20, "no {case}");
-    }
+    assert!(seen.borrow().contains("evicted_pages") || *seeds.borrow() < 20);
+}
+
+#[test]
+fn stores_to_different_bytes_survive_outages() {
+    for_seeds(20, |seed, linux, load| {
+        update_array(seed, linux, load, Trouble::Outages);
+        Verdict::Correct
+    });
 }
 
 /// A `write` keeps a dirty page locked while the mount has a claim.
 #[test]
 fn recall_does_not_skip_the_dirty_pages_of_a_write() {
-    update_array(100_000, Linux::V4_18, super::LOADS[0]);
+    update_array(100_000, Linux::V4_18, super::LOADS[0], Trouble::None);
+}
+
+/// Creates an array that is four times as large as the twins, and that neither mount has open.
+fn start_with_large_array(linux: Linux) -> (Run, [Pid; 2], InodeId) {
+    let (mut run, mounts) = start_with(1, linux, Level::OWN, Some(8 * MIB as usize));
+    let ino = create_with(&mut run, mounts[1], "array", &Random::new(1).bytes(4 * MIB as usize));
+    (run, mounts, ino)
 }
 
 #[test]
-fn an_array_that_nobody_changes_stays_cached() {
+fn only_an_array_that_several_mounts_may_store_into_loses_pages() {
     for linux in Linux::ALL {
-        let (mut run, mounts) = start_with(1, linux, Level::OWN, Some(256 << 10));
-        let ino = create_with(&mut run, mounts[0], "array", &Random::new(1).bytes(MIB as usize));
-        // End the creator's write delegation.
-        run_job(&mut run, mounts[1], async |kernel| open(&kernel, "array", O_RDONLY).await);
-        for mount in mounts {
-            run_job(&mut run, mount, async |kernel| {
-                kernel.load(map_array(&kernel).await?.1, 0..MIB).await
-            });
+        for (flags, users, is_limited) in
+            [(O_RDONLY, 2, false), (O_RDWR, 1, false), (O_RDWR, 2, true)]
+        {
+            let (mut run, mounts, ino) = start_with_large_array(linux);
+            let open_on =
+                |&mount| run_job(&mut run, mount, async move |it| open(&it, "array", flags).await);
+            let files = Vec::from_iter(mounts[..users].iter().map(open_on));
+
+            for (mount, file) in mounts.into_iter().zip(files) {
+                run_job(&mut run, mount, async move |kernel| kernel.read(file, 0..4 * MIB).await);
+            }
+            run.run_for(30 * SECOND);
+
+            let cached = run.world.mount(mounts[0]).kernel().cached_bytes(ino);
+            let expected = if is_limited { MIB / 2..=MIB } else { 4 * MIB..=4 * MIB };
+            assert!(expected.contains(&cached), "{linux:?}, {flags}, {users} users: {cached}");
         }
-        run.run_for(10 * SECOND);
-        for mount in mounts {
-            assert!(run.world.mount(mount).kernel().first_page(ino).is_some());
-            assert!(run.world.mount(mount).safeguards().contains(&"discarded_shadows"));
+    }
+}
+
+#[test]
+fn a_writable_open_keeps_many_older_pages_unless_another_mount_has_the_file_open() {
+    for linux in Linux::ALL {
+        for (users, expected) in [(1, 4 * MIB), (2, 0)] {
+            let (mut run, mounts, ino) = start_with_large_array(linux);
+            for &mount in mounts[..users].iter().rev() {
+                run_job(&mut run, mount, async |kernel| {
+                    kernel.read(open(&kernel, "array", O_RDONLY).await?, 0..4 * MIB).await
+                });
+            }
+
+            run_job(&mut run, mounts[0], async |kernel| map_array(&kernel).await);
+
+            let cached = run.world.mount(mounts[0]).kernel().cached_bytes(ino);
+            assert_eq!(cached, expected, "{linux:?}, {users} users");
         }
     }
 }
@@ -165,7 +241,7 @@ fn stores_survive_simultaneous_truncations() {
             // The ranks start within one round trip.
             run.world.network.speed.latency_ns = if rank == 0 { 20_000 } else { 20_000_000 };
             Job::start(&mut run, mounts[rank], async move |kernel| {
-                kernel.sleep(std::time::Duration::from_millis(100)).await;
+                kernel.sleep(Duration::from_millis(100)).await;
                 for at in offsets {
                     kernel.store(mapping, at, b"rank").await?;
                 }
@@ -176,8 +252,6 @@ fn stores_survive_simultaneous_truncations() {
         });
         jobs.into_iter().for_each(|job| job.join(&mut run));
         check_content(&mut run, mounts[1], &expected);
-        let safeguards = mounts.map(|mount| run.world.mount(mount).safeguards()).concat();
-        assert!(safeguards.contains(&"restored_shadows"), "{linux:?}");
     }
 }
 
@@ -234,49 +308,6 @@ fn calls_wait_for_a_holder_that_makes_progress() {
     });
 }
 
-/// A writeback that waits for a slow link must not be taken for one that waits for the quota.
-#[test]
-fn slow_writeback_under_a_quota_keeps_other_mounts_bytes() {
-    const SIZE: u64 = 6 * MIB;
-    let (mut run, [holder, other]) = start_with(1, Linux::V6_18, Level::OWN, Some(4 << 20));
-    run.run_for(14 * SECOND);
-    let top = run.create(holder, ROOT, "top", NewKind::Directory);
-    run.run_for(SECOND);
-    let limits = Some(QuotaLimits { bytes: Some(100 << 30), files: None });
-    let set = SetQuota { ino: top, limits, user: None };
-    let admin = run.start_client(run.plan.clients);
-    run.call(admin, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
-    let mut expected = Random::new(1).bytes(SIZE as usize);
-    run.create(holder, top, "array", NewKind::File);
-    run.world.network.shared = Some(Links { ns_per_byte: 330, ..Links::default() });
-    let content = expected.clone();
-    let own = run_job(&mut run, holder, async move |kernel| {
-        let ino = kernel.walk(ROOT, &["top", "array"].map(name)).await?;
-        let file = kernel.open(ino, O_RDWR).await?;
-        kernel.setattr(ino, SetAttributes { size: Some(SIZE), ..Default::default() }).await?;
-        let mapping = kernel.map(file).await.expect("a mapping");
-        for at in (0..SIZE).step_by(PAGE as usize) {
-            kernel.store(mapping, at, &content[at as usize..][..PAGE as usize - 1]).await?;
-        }
-        Ok(file)
-    });
-    expected.iter_mut().rev().step_by(PAGE as usize).for_each(|last| *last = 0);
-    let offsets = (0..SIZE as usize).rev().step_by(100 * PAGE as usize);
-    offsets.clone().for_each(|at| expected[at] = b'x');
-    let file = run_job(&mut run, other, async move |kernel| {
-        let ino = kernel.walk(ROOT, &["top", "array"].map(name)).await?;
-        let file = kernel.open(ino, O_RDWR | O_DIRECT).await?;
-        for at in offsets {
-            kernel.write(file, WriteAt::Offset(at as u64), "x".into()).await?;
-        }
-        kernel.sync(file).await.map(|_| file)
-    });
-    run.world.network.shared = None;
-    run_job(&mut run, holder, async move |kernel| kernel.sync(own).await);
-    let found = run_job(&mut run, other, async move |kernel| kernel.read(file, 0..SIZE).await);
-    assert_eq!((0..expected.len()).find(|at| found.bytes[*at] != expected[*at]), None);
-}
-
 #[test]
 fn stores_outlast_an_outage_that_fails_their_sync() {
     let failed_syncs = Cell::new(0);
@@ -286,7 +317,7 @@ fn stores_outlast_an_outage_that_fails_their_sync() {
         let (file, expected) = store_into_array(&mut run, mounts[0], 40 * PAGE);
         let host = run.plan.client_host(0);
         let sync = Job::start(&mut run, mounts[0], async move |kernel| {
-            kernel.sleep(std::time::Duration::from_millis(100)).await;
+            kernel.sleep(Duration::from_millis(100)).await;
             Ok(kernel.sync(file).await)
         });
         let began = run.world.now;
