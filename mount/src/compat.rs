@@ -6,7 +6,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Cookie, InodeId};
 use dfs_proto::wire::namespace::DirectoryEntry;
 
-use crate::fs::request_state::{RequestState, RequestStates};
+use crate::fs::mmap::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{Handle, Reply, Token};
 
 pub use crate::fs::mmap::reservations as mapped_space;
@@ -26,8 +26,8 @@ pub mod guard {
 }
 
 pub mod mapped_pages {
-    pub use crate::fs::mmap::shadow_pages::ShadowPages as MappedPages;
-    pub use crate::fs::request_state::PageChange;
+    pub use crate::fs::mmap::request_state::PageChange;
+    pub use crate::fs::mmap::twins::Twins as MappedPages;
 }
 
 pub mod replies {
@@ -67,10 +67,14 @@ impl kernel_cache::KernelCache {
 #[doc(hidden)]
 impl mapped_pages::MappedPages {
     pub fn has_uncopied(&self, ino: InodeId) -> bool {
-        self.has_unshadowed(ino)
+        self.lacks_twins(ino)
     }
 
-    /// No file needs an invalidation any more to get rid of its shadow copies.
+    pub fn has_unshadowed(&self, ino: InodeId) -> bool {
+        self.lacks_twins(ino)
+    }
+
+    /// No file needs an invalidation any more to get rid of its twins.
     pub fn take_obsolete(&mut self, _: impl Fn(InodeId) -> bool) -> Option<InodeId> {
         None
     }

@@ -80,22 +80,22 @@ pub fn recover(fs: &mut Fs, now: Time, file: &[u8]) {
 
 /// The files whose stores the mount has accepted in the belief that other mounts wait for them.
 pub fn files_with_covered_stores(fs: &Fs) -> Vec<InodeId> {
-    fs.files_with_covered_stores().collect()
+    fs.mappings.writebacks().files_with_covered().collect()
 }
 
 /// Limits the memory of twins, whatever the cache size.
 pub fn set_twin_budget(fs: &mut Fs, bytes: usize) {
-    fs.set_twin_budget(bytes);
+    fs.mappings.set_twin_budget(bytes);
 }
 
 /// Whether a writeback of the page at `offset` would be compared with a twin.
 pub fn has_twin(fs: &Fs, ino: InodeId, offset: u64) -> bool {
-    fs.has_twin(ino, offset)
+    fs.mappings.has_twin(ino, offset)
 }
 
 /// Injects a bug: twins are evicted while the kernel still has their pages.
 pub fn evict_twins_early(fs: &mut Fs) {
-    fs.evicts_twins_early = true;
+    fs.mappings.inject_early_evictions();
 }
 
 /// The current session's client.

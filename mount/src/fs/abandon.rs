@@ -7,7 +7,8 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 
 use super::call_owner::CallOwner;
-use super::mmap::barriers::{Blocked, Pending};
+use super::mmap::barriers::Pending;
+use super::mmap::interface::Purpose;
 use super::requests::{CachePolicy, Reply, Request};
 use super::{Fs, FsOutput};
 
@@ -21,13 +22,13 @@ impl Fs {
     /// the reply.
     pub(crate) fn abandon(&mut self, now: Time, request: u64) {
         // A writeback carries stores of any program.
-        if self.writebacks.get(request).is_some() {
+        if self.mappings.writebacks().contains(request) {
             return;
         }
 
         let ids = self.translator.abandon(request).into_iter();
         let others = [
-            CallOwner::Reservation { request },
+            CallOwner::Mappings(Purpose::Reservation { request }),
             CallOwner::Grant { request },
             CallOwner::NameCheck { request },
         ];
@@ -36,10 +37,12 @@ impl Fs {
         }
 
         self.kernel_cache.expire_held_reply(now, request);
-        match self.barriers.take_abandoned(request) {
-            Some(Blocked::Grant { .. }) => self.end_grant(now, request, Some(Status::TimedOut)),
-            Some(_) => self.send_reply(now, request, Reply::Error(Status::TimedOut)),
-            None => self.abandon_close(request),
+        if self.grants.take_barrier_of(request) {
+            self.end_grant(now, request, Some(Status::TimedOut));
+        } else if self.order.abandon(request) || self.mappings.abandon(request) {
+            self.send_reply(now, request, Reply::Error(Status::TimedOut));
+        } else {
+            self.abandon_close(request);
         }
         self.on_deadline(now);
     }
@@ -48,11 +51,11 @@ impl Fs {
     fn abandon_close(&mut self, token: u64) {
         let is_close =
             |it: &Pending| it.token == token && matches!(it.request, Request::Flush { .. });
-        if !self.barriers.requests().any(is_close) {
+        if !self.held_requests().any(is_close) {
             return;
         }
 
-        if self.abandoned_closes.insert(token) {
+        if self.order.abandoned_closes.insert(token) {
             let (reply, policy) = (Reply::Error(Status::TimedOut), CachePolicy::default());
             self.outputs.push_back(FsOutput::Reply { token, reply, policy });
         }

@@ -1,28 +1,33 @@
 //! Identifies the part of the mount that has made a client call, and so gets its result.
 
+use super::mmap::interface::Purpose;
+
 /// The low bits of a call's token, which hold the owner's own number for it.
 const NUMBER_BITS: u32 = 61;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallOwner {
     /// The translator's call with this ID.
-    Translator { id: u64 },
+    Translator {
+        id: u64,
+    },
     /// The mount process, through [`Fs::submit`](super::Fs::submit).
-    Process { token: u64 },
+    Process {
+        token: u64,
+    },
     /// The kernel cache, which needs a file's data version before a request starts.
     Probe,
-    /// The read that waits for space for mapped stores.
-    Reservation { request: u64 },
     /// The lock grant that checks the open files.
-    Grant { request: u64 },
+    Grant {
+        request: u64,
+    },
     /// The reply that waits to learn whether a dentry is stale.
-    NameCheck { request: u64 },
+    NameCheck {
+        request: u64,
+    },
     /// The poll for a size that a grant could not learn.
     LateSize,
-    /// The writeback that looks for later writes to its bytes.
-    LateStores { request: u64 },
-    /// The store claim with this number.
-    Claim { number: u64 },
+    Mappings(Purpose),
 }
 
 impl CallOwner {
@@ -33,11 +38,11 @@ impl CallOwner {
             CallOwner::Process { token } => (1, token),
             CallOwner::Probe => (2, 0),
             CallOwner::LateSize => (2, 1),
-            CallOwner::Claim { number } => (2, 2 + number),
-            CallOwner::Reservation { request } => (3, request),
+            CallOwner::Mappings(Purpose::Claim { number }) => (2, 2 + number),
+            CallOwner::Mappings(Purpose::Reservation { request }) => (3, request),
             CallOwner::Grant { request } => (4, request),
             CallOwner::NameCheck { request } => (5, request),
-            CallOwner::LateStores { request } => (6, request),
+            CallOwner::Mappings(Purpose::LateStores { request }) => (6, request),
         };
         assert!(number >> NUMBER_BITS == 0, "the upper bits of the token are reserved");
         kind << NUMBER_BITS | number
@@ -50,11 +55,11 @@ impl CallOwner {
             1 => CallOwner::Process { token: number },
             2 if number == 0 => CallOwner::Probe,
             2 if number == 1 => CallOwner::LateSize,
-            2 => CallOwner::Claim { number: number - 2 },
-            3 => CallOwner::Reservation { request: number },
+            2 => CallOwner::Mappings(Purpose::Claim { number: number - 2 }),
+            3 => CallOwner::Mappings(Purpose::Reservation { request: number }),
             4 => CallOwner::Grant { request: number },
             5 => CallOwner::NameCheck { request: number },
-            6 => CallOwner::LateStores { request: number },
+            6 => CallOwner::Mappings(Purpose::LateStores { request: number }),
             _ => unreachable!("the client returns only the tokens that it was given"),
         }
     }
@@ -72,9 +77,9 @@ mod tests {
                 CallOwner::Process { token: number },
                 CallOwner::Probe,
                 CallOwner::LateSize,
-                CallOwner::LateStores { request: number },
-                CallOwner::Claim { number: number / 2 },
-                CallOwner::Reservation { request: number },
+                CallOwner::Mappings(Purpose::LateStores { request: number }),
+                CallOwner::Mappings(Purpose::Claim { number: number / 2 }),
+                CallOwner::Mappings(Purpose::Reservation { request: number }),
                 CallOwner::Grant { request: number },
                 CallOwner::NameCheck { request: number },
             ] {

@@ -23,7 +23,7 @@ pub(super) struct Grant {
     pub unknown: BTreeSet<InodeId>,
     pub queries: usize,
     pub error: Option<Status>,
-    /// The barrier of step 3.
+    /// The ID of the drain or refresh that it waits for, in step 1 or 3.
     pub barrier: Option<u64>,
     /// The files that were taken out of `files` to drop their pages around held reads.
     pub partly_locked: Vec<InodeId>,
@@ -73,6 +73,17 @@ impl Grants {
 
     pub fn delayed_read(&self) -> Option<u64> {
         self.by_token.iter().find_map(|(token, grant)| grant.is_read().then_some(*token))
+    }
+
+    /// Ends the wait of the grant that has this barrier, and returns its token.
+    pub fn take_barrier(&mut self, id: u64) -> Option<u64> {
+        let mut all = self.by_token.iter_mut();
+        all.find_map(|(token, grant)| grant.barrier.take_if(|it| *it == id).map(|_| *token))
+    }
+
+    /// Ends the grant's wait for the kernel. Returns whether it was waiting.
+    pub fn take_barrier_of(&mut self, token: u64) -> bool {
+        self.by_token.get_mut(&token).is_some_and(|grant| grant.barrier.take().is_some())
     }
 
     pub fn on_session_lost(&mut self) {

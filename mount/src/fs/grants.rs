@@ -37,9 +37,9 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use super::call_owner::CallOwner;
 use super::grant_state::Grant;
 use super::kernel_cache::DrainScope;
-use super::mmap::barriers::{Blocked, Pending, pages_of_read, parts_around};
+use super::mmap::barriers::{Pending, pages_of_read, parts_around};
 use super::request_state::Reread;
-use super::requests::Reply;
+use super::requests::{KernelInvalidation, Reply};
 use super::{Fs, with_leases};
 
 impl Fs {
@@ -85,8 +85,7 @@ impl Fs {
         self.start_after(delayed, Pending::new(token, read.context, read.request.clone()));
         self.request_states.entry(token).or_default().reread = Some(read);
         // Its step 3 may be blocked on the pages of this read, so start that again.
-        if let Some(barrier) = self.pending_grant(delayed).barrier.take() {
-            self.barriers.take(barrier);
+        if self.grants.take_barrier_of(delayed) {
             let grant = self.pending_grant(delayed);
             grant.files.append(&mut grant.partly_locked);
             self.refresh_for_grant(now, delayed);
@@ -105,8 +104,10 @@ impl Fs {
             && let Some(&ino) = grant.files.get(grant.drained)
         {
             grant.drained += 1;
-            if self.barriers.is_fenced(ino) {
-                return self.drain_first(now, ino, DrainScope::File, Blocked::Grant { token });
+            if self.mappings.barriers().is_fenced(ino) {
+                let id = self.mappings.next_drain_id();
+                self.pending_grant(token).barrier = Some(id);
+                return self.kernel_cache.drain(now, id, ino, DrainScope::File);
             }
         }
         let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
@@ -198,26 +199,36 @@ impl Fs {
         grant.unknown.iter().for_each(|ino| self.kernel_cache.mark_stale(now, *ino, 0..u64::MAX));
         // The reply itself waits for the refresh of the locked file.
         grant.files.retain(|ino| *ino != grant.locked);
-        let id = self.barriers.next_id();
+        let id = self.mappings.next_drain_id();
         grant.barrier = Some(id);
         if grant.is_read() {
-            let is_blocked = |ino: &mut InodeId| {
-                self.kernel_cache.may_have_old_pages(*ino, true)
-                    && !self.barriers.locked_pages(*ino).is_empty()
-            };
-            grant.partly_locked.extend(grant.files.extract_if(.., is_blocked));
+            let parts = self.parts_around_held_reads(token);
+            if !parts.is_empty() {
+                return self.kernel_cache.drop_parts(now, id, parts, self.config.op_timeout);
+            }
         }
-        if !grant.partly_locked.is_empty() {
-            let around = |&ino: &InodeId| parts_around(ino, self.barriers.locked_pages(ino));
-            let parts = grant.partly_locked.iter().flat_map(around).collect();
-            self.barriers.insert(id, Blocked::Grant { token });
-            return self.kernel_cache.drop_parts(now, id, parts, self.config.op_timeout);
-        }
+
+        let grant = &self.grants.by_token[&token];
         let directory = (grant.reply != Reply::Done).then_some(grant.locked);
-        match self.kernel_cache.refresh_files(now, id, &grant.files, directory) {
-            true => self.barriers.insert(id, Blocked::Grant { token }),
-            false => self.end_grant(now, token, None),
+        if !self.kernel_cache.refresh_files(now, id, &grant.files, directory) {
+            self.end_grant(now, token, None);
         }
+    }
+
+    /// Sets aside the grant's files whose refresh would block on held reads. Returns their other
+    /// pages.
+    fn parts_around_held_reads(&mut self, token: u64) -> Vec<KernelInvalidation> {
+        let is_blocked = |ino: &InodeId| {
+            self.kernel_cache.may_have_old_pages(*ino, true) && !self.held_pages(*ino).is_empty()
+        };
+        let (blocked, others): (Vec<_>, _) =
+            self.grants.by_token[&token].files.iter().copied().partition(is_blocked);
+        let grant = self.pending_grant(token);
+        grant.files = others;
+        grant.partly_locked.extend(blocked);
+
+        let files = self.grants.by_token[&token].partly_locked.iter();
+        files.flat_map(|&ino| parts_around(ino, self.held_pages(ino))).collect()
     }
 
     /// Sends the reply. An `error` does not replace that of a new name, which exists regardless.

@@ -19,10 +19,8 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 
-use super::kernel_cache::DrainScope;
 use super::ledger::{Entry, Key, Ledger, Link, OpenHandle, Record};
-use super::mmap::barriers::Blocked;
-use super::mmap::shadow_pages::ShadowPages;
+use super::mmap::Mappings;
 use super::recorder::Recorder;
 use super::requests::{Handle, OpenMode};
 use super::{Fs, FsOutput};
@@ -52,7 +50,7 @@ impl Fs {
 
     /// Takes over the handles and errors of the previous process. Must precede all requests.
     /// Returns the number of inodes whose buffered changes were lost with that process.
-    /// `twins` is from [`Fs::twins_for_successor`], or empty.
+    /// `twins` is from [`Mappings::twins_for_successor`], or empty.
     pub(crate) fn inherit(
         &mut self,
         now: Time,
@@ -85,15 +83,15 @@ impl Fs {
 
         Self::log_losses(&unflushed);
         self.translator.inherit_handles(&handles);
+        let writable = handles.iter().filter_map(|open| Some((open.handle, open.ino, open.mode?)));
+        self.mappings.inherit(writable, twins);
         for open in &handles {
-            open.mode.inspect(|mode| self.shadow_pages.open(open.handle, Some(open.ino), *mode));
             if open.mode.is_some_and(|mode| mode.read) {
                 self.readers.add(open.ino, open.handle);
             }
         }
-        self.shadow_pages.inherit(twins);
         self.translator.on_inodes_lost(&unflushed, &unflushed, &established, |handle| {
-            self.shadow_pages.is_open_for_writing(handle)
+            self.mappings.is_open_for_writing(handle)
         });
         self.kernel_cache.inherit(now, &handles);
         if predecessor == Predecessor::Dead {
@@ -104,17 +102,19 @@ impl Fs {
         for ino in &locked {
             tracing::warn!(ino = ino.0, "lost the locks on a file; locate it with `find -inum`");
         }
-        for ino in self.files_with_stores() {
-            if predecessor == Predecessor::Dead || locked.contains(&ino) {
-                tracing::warn!(
-                    ino = ino.0,
-                    "discarding a file's dirty mapped pages, if it has any"
-                );
-                self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
-            } else {
-                self.write_back_stores(now, ino);
+        self.with_mappings(now, |mappings, facts| {
+            for ino in mappings.dirty_files(facts) {
+                if predecessor == Predecessor::Dead || locked.contains(&ino) {
+                    tracing::warn!(
+                        ino = ino.0,
+                        "discarding a file's dirty mapped pages, if it has any"
+                    );
+                    mappings.fence(ino);
+                } else {
+                    mappings.drop_pages(ino);
+                }
             }
-        }
+        });
         self.recorder.insert(Recorder::new(ledger).into()).on_new_session(self.config.token);
         self.drain(now);
         report_open_files(&mut self.core, now);
@@ -200,32 +200,21 @@ impl Fs {
         self.drain(now);
     }
 
-    /// Writes back all mapped pages, and makes later unlocks do the same. Otherwise, stores made
-    /// under a lock could still be in the kernel when the write delegation that covers them ends.
+    /// See [`Mappings::begin_handover`].
     pub(crate) fn begin_handover(&mut self, now: Time) {
-        self.handover_sequence = Some(self.shadow_pages.last_sequence());
-        self.files_with_stores().into_iter().for_each(|ino| self.write_back_stores(now, ino));
+        self.with_mappings(now, Mappings::begin_handover);
         self.drain(now);
     }
 
-    pub(crate) fn cancel_handover(&mut self) {
-        self.handover_sequence = None;
-    }
-
-    /// The twins of the pages that the kernel has read since [`Fs::begin_handover`].
-    pub(crate) fn twins_for_successor(&self) -> Vec<u8> {
-        self.shadow_pages.encode_since(self.handover_sequence.unwrap_or(0))
-    }
-
     pub(crate) fn is_writing_back_stores(&self) -> bool {
-        self.kernel_cache.has_drains() || self.writebacks.detached_bytes() > 0
+        self.kernel_cache.has_drains() || self.mappings.writebacks().detached_bytes() > 0
     }
 
     /// Whether nothing is in progress that a successor would have to finish.
     pub(crate) fn is_idle(&self) -> bool {
         self.translator.in_flight() == 0
-            && self.writebacks.is_empty()
-            && self.barriers.requests().next().is_none()
+            && self.mappings.writebacks().is_empty()
+            && self.held_requests().next().is_none()
             && self.kernel_cache.is_idle()
             && self.grants.is_empty()
     }
@@ -244,18 +233,8 @@ impl Fs {
     /// has reported its own.
     pub(crate) fn retire(&mut self) {
         self.recorder = None;
-        self.shadow_pages = ShadowPages::default();
+        self.mappings.retire();
         self.kernel_cache.retire();
-    }
-
-    fn files_with_stores(&self) -> BTreeSet<InodeId> {
-        self.shadow_pages.mappable_files().filter(|ino| self.may_be_dirty(*ino)).collect()
-    }
-
-    fn write_back_stores(&mut self, now: Time, ino: InodeId) {
-        let id = self.barriers.next_id();
-        self.shadow_pages.on_drain(id, ino);
-        self.kernel_cache.drain(now, id, ino, DrainScope::File);
     }
 
     /// Called after each input.
@@ -379,11 +358,11 @@ impl Fs {
     pub(super) fn has_unflushed(&self) -> bool {
         self.core.dirty_files().into_iter().any(|ino| self.is_unflushed(ino))
             || !self.core.unflushed_inodes().is_empty()
-            || !self.writebacks.is_empty()
+            || !self.mappings.writebacks().is_empty()
     }
 
     fn is_unflushed(&self, ino: InodeId) -> bool {
-        is_unflushed(&self.core, ino) || self.writebacks.has_detached(ino)
+        is_unflushed(&self.core, ino) || self.mappings.writebacks().has_detached(ino)
     }
 
     /// Whether the inode keeps its name if its unflushed changes are lost. Those of a directory are
@@ -413,7 +392,7 @@ impl Fs {
     fn describe(&self, handle: Handle) -> Option<OpenHandle> {
         let holds_lock = |ino, kind, key| self.core.holds_lock(ino, kind, key);
         let open = self.translator.describe_handle(handle, holds_lock)?;
-        let mode = self.shadow_pages.mode(handle);
+        let mode = self.mappings.mode(handle);
         Some(OpenHandle {
             is_cached: self.kernel_cache.is_cached(open.ino, handle),
             mode: mode.map(|mode| OpenMode { truncate: false, exclusive: false, ..mode }),

@@ -7,13 +7,12 @@
 //! - [`dfs_client::Core`] talks to the cluster.
 //! - [`Translator`] turns kernel requests into client calls.
 //! - [`KernelCache`] keeps the kernel's caches coherent with the client's delegations.
-//! - The *safeguards* (`mmap` and `failed_writes`) work around kernel behavior that could lose
+//! - The *safeguards* ([`mmap`] and `failed_writes`) work around kernel behavior that could lose
 //!   data.
 //! - The `ledger` lets another process take over the mount; see `handover`.
 
 mod abandon;
 mod call_owner;
-mod evictions;
 mod failed_writes;
 mod grant_state;
 mod grants;
@@ -21,6 +20,7 @@ pub(crate) mod handover;
 pub mod kernel_cache;
 mod late_sizes;
 pub(crate) mod ledger;
+mod mappings;
 mod max_replicas;
 pub mod mmap;
 mod name_checks;
@@ -28,12 +28,11 @@ mod ordering;
 pub(crate) mod profile;
 mod readers;
 pub(crate) mod recorder;
-pub(crate) mod request_state;
+mod request_path;
+mod request_state;
 pub mod requests;
 mod risk_reports;
 mod routing;
-mod store_claims;
-pub(crate) mod stores;
 pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,34 +40,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use dfs_client::internal::{Environment, data_lifetime, is_unflushed, set_environment};
 use dfs_client::{Call, Job, JobResult};
 use dfs_proto::internal::IdMap;
-use dfs_proto::limits;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
-use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
-use dfs_proto::wire::internal::mount_risks::Risk;
 use dfs_proto::wire::internal::sessions::ClientDescription;
-use dfs_proto::wire::namespace::{AllocateMode, Query, WriteAt};
 
-use crate::fs::kernel_cache::{DrainScope, KernelCache, Leases, SizeExtension};
-use crate::fs::mmap::reservations::{Hold, MappedSpace, SpaceOutcome};
-use crate::fs::mmap::shadow_pages::ShadowPages;
-use crate::fs::request_state::{PageChange, RequestState, RequestStates, Reread};
-use crate::fs::requests::{
-    CachePolicy, Context, KernelInvalidation, Listing, Reply, Request, Token, WriteKind,
-};
+use crate::fs::kernel_cache::{KernelCache, Leases, SizeExtension};
+use crate::fs::request_state::RequestStates;
+use crate::fs::requests::{CachePolicy, KernelInvalidation, Listing, Reply};
 use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
 use failed_writes::FailedWrites;
 use grant_state::Grants;
 use kernel_cache::names::check_state::NameCheck;
 use kernel_cache::names::rename_race::RenameRaces;
-use mmap::barriers::{Barriers, Blocked, Pending};
-use mmap::claims::Claims;
-use mmap::diff::Diff;
-use mmap::writeback_queue::WritebackQueue;
+use mmap::Mappings;
+use ordering::RequestOrder;
 use recorder::Recorder;
 
 /// An action for the driver.
@@ -99,27 +88,11 @@ pub struct Fs {
     request_states: RequestStates,
     /// Number of interventions by each safeguard.
     safeguard_actions: BTreeMap<&'static str, u64>,
-    shadow_pages: ShadowPages,
-    mapped_space: MappedSpace,
-    writebacks: WritebackQueue,
-    claims: Claims,
-    twin_budget: usize,
-    /// The files whose write delegation was requested to save twins, since the last eviction.
-    delegation_requests: BTreeSet<InodeId>,
-    /// An injected bug: twins are evicted while the kernel still has their pages.
-    pub(crate) evicts_twins_early: bool,
-    /// For reads in flight, by token: their offset, and the detached stores that they must show.
-    overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
+    pub(crate) mappings: Mappings,
     /// The client's last known [`progress_count`](dfs_client::internal::progress_count).
     progress_seen: u64,
-    /// The large direct reads in flight, by file.
-    direct_reads: BTreeMap<InodeId, BTreeSet<u64>>,
-    /// The closes that continue after their killed program has got its reply.
-    abandoned_closes: BTreeSet<u64>,
-    barriers: Barriers,
+    order: RequestOrder,
     grants: Grants,
-    /// The barriers of requests that wait for another's reply, by its token.
-    after_reply: BTreeMap<u64, Vec<u64>>,
     /// The requests that have begun to wait for a barrier during the latest request or since.
     newly_blocked: Vec<u64>,
     failed_writes: FailedWrites,
@@ -149,8 +122,6 @@ pub struct Fs {
     max_replicas: Option<u8>,
     /// `None` if no other process can take over. Boxed, because every input moves it out and back.
     recorder: Option<Box<Recorder>>,
-    /// The newest twin at [`Fs::begin_handover`].
-    handover_sequence: Option<u64>,
 }
 
 impl Fs {
@@ -171,21 +142,11 @@ impl Fs {
             kernel_cache,
             request_states: RequestStates::new(),
             safeguard_actions: BTreeMap::new(),
-            shadow_pages: ShadowPages::default(),
-            mapped_space: MappedSpace::new(options.uses_mapping),
-            writebacks: WritebackQueue::default(),
-            claims: Claims::default(),
-            twin_budget: config.cache_bytes.max(evictions::TWIN_BUDGET_MIN),
-            delegation_requests: BTreeSet::new(),
-            evicts_twins_early: false,
-            overlays: BTreeMap::new(),
+            mappings: Mappings::new(&config, options.uses_mapping),
             progress_seen: 0,
-            direct_reads: BTreeMap::new(),
-            abandoned_closes: BTreeSet::new(),
             translator: Translator::new(options),
-            barriers: Barriers::default(),
+            order: RequestOrder::default(),
             grants: Grants::default(),
-            after_reply: BTreeMap::new(),
             newly_blocked: Vec::new(),
             failed_writes: FailedWrites::default(),
             rename_races: RenameRaces::default(),
@@ -204,7 +165,6 @@ impl Fs {
             risk_review_at: now,
             max_replicas: None,
             recorder: None,
-            handover_sequence: None,
         }
     }
 
@@ -227,14 +187,6 @@ impl Fs {
         self.set_environment(Environment { description, ..self.environment.clone() });
     }
 
-    pub(crate) fn set_twin_budget(&mut self, bytes: usize) {
-        self.twin_budget = bytes;
-    }
-
-    pub(crate) fn has_twin(&self, ino: InodeId, offset: u64) -> bool {
-        self.shadow_pages.has_shadow(ino, offset)
-    }
-
     /// Limits the replica count that applications may set.
     pub(crate) fn with_max_replicas(self, max_replicas: Option<u8>) -> Self {
         Fs { max_replicas, ..self }
@@ -255,128 +207,9 @@ impl Fs {
         self
     }
 
-    /// Starts a kernel request. Exactly one reply with `token` follows.
-    pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
-        self.newly_blocked.clear();
-        self.readers.on_request(token, &request);
-        self.kernel_cache.clamp_copy(&mut request);
-        if self.kernel_cache.names.sees_permission_checks {
-            self.rename_races.on_request(now, token, context.pid, &request);
-        }
-        if let Request::Xattr { ino, name } = &request
-            && [ACCESS_ACL, DEFAULT_ACL].contains(&name.as_slice())
-        {
-            let is_leased = self.core.lifetime(*ino).is_some_and(|until| now < until);
-            self.kernel_cache.acls.on_request(*ino, is_leased);
-        }
-        if let Some(ino) = with_leases(&self.core, now, |leases| {
-            self.kernel_cache.inode_to_probe(now, &request, leases)
-        }) {
-            // `KernelCache` needs the data version before the request starts. The client holds a
-            // delegation, so this query is served from its cache.
-            self.call(now, CallOwner::Probe, Call::Query(Query::Attributes { ino }));
-            self.drain(now);
-        }
-        let directory = match &request {
-            Request::ReadDirectory { handle, .. } | Request::ReleaseDirectory { handle } => {
-                self.translator.listed_directory(*handle)
-            }
-            _ => None,
-        };
-        with_leases(&self.core, now, |leases| {
-            self.kernel_cache.on_request(now, token, context.pid, &request, directory, leases)
-        });
-        let blank = || RequestState { thread: context.pid, ..RequestState::default() };
-        let mut state = blank();
-        let is_kernel_truncation =
-            self.failed_writes.on_request(&mut self.request_states, &mut state, &request);
-        if is_kernel_truncation && let Request::Truncate { ino, .. } = request {
-            // Skip the truncation and reply with the actual size.
-            self.count_safeguard("failed_writes");
-            request = Request::GetAttributes { ino };
-        }
-        self.track_pages(now, context, &request, &mut state);
-        state.locked = grant_state::locked_inode(&request);
-        if state != blank() {
-            self.request_states.insert(token, state);
-        }
-        self.recorder.iter_mut().for_each(|recorder| recorder.on_request(token, &request));
-        if self.failed_writes.is_in_doubt(now, context.pid, &request) {
-            self.finish_request(now, token, Reply::Error(Status::SessionGone));
-        } else {
-            self.start_request(now, token, context, request);
-        }
-        self.drain(now);
-    }
-
-    /// Tells the safeguards which pages a request reads or changes.
-    fn track_pages(
-        &mut self,
-        now: Time,
-        context: Context,
-        request: &Request,
-        state: &mut RequestState,
-    ) {
-        if let Request::Read { ino, range, paged: true, .. } = *request
-            && self.shadow_pages.is_mappable(ino)
-            && !self.core.has_exclusive_write(now, ino)
-        {
-            let old = self.shadow_pages.contents(ino, range.offset..range.end());
-            state.reread = Some(Box::new(Reread { ino, context, request: request.clone(), old }));
-            self.report_risk(now, Risk::MappedStores);
-        }
-        // A write would make the kernel drop the pages.
-        if let Request::Read { ino, range, paged: true, .. } = *request
-            && !self.shadow_pages.is_writable(ino)
-        {
-            dfs_client::internal::on_paged_read(&mut self.core, ino, range);
-        }
-        if let Request::Write { handle, .. } = *request
-            && self.kernel_cache.bypasses_pages(request)
-        {
-            self.shadow_pages.on_direct_write(handle);
-        } else {
-            if let Request::Write { ino, kind: WriteKind::At | WriteKind::Append, .. } = *request {
-                self.mark_beyond_size(now, ino, u64::MAX);
-            }
-            // The page at an outdated size needs a shadow copy even under a write delegation.
-            let is_delegated = |ino| {
-                self.core.has_exclusive_write(now, ino)
-                    && self.may_rely_on_delegation(ino)
-                    && self.kernel_cache.sizes(now, ino).is_none_or(|(kernel, size)| kernel >= size)
-            };
-            let is_delegated = matches!(*request, Request::Read { ino, .. } | Request::Write { ino, .. }
-                if self.shadow_pages.is_mappable(ino) && is_delegated(ino));
-            state.pages = self.shadow_pages.on_request(request, |_| is_delegated);
-            // A page without a shadow copy is written back in full. Keep the write delegation, so
-            // that a recall flushes such pages before another client can write.
-            if let Request::Read { ino, .. } | Request::Write { ino, .. } = request
-                && self.shadow_pages.is_mappable(*ino)
-                && self.shadow_pages.has_unshadowed(*ino)
-            {
-                self.core.keep_exclusive_write(now, *ino);
-            }
-        }
-        let is_mappable = |ino| self.shadow_pages.is_mappable(ino);
-        self.core.free_mapped(self.mapped_space.on_request(state, request, is_mappable));
-    }
-
-    /// Starts a read again as if it had just arrived; see `kernel_cache/detours.rs`.
-    fn repeat_read(&mut self, now: Time, token: u64, read: Request) {
-        tracing::debug!(token, "repeating a read that an invalidation has skipped");
-        let thread = self.request_states.get(&token).map_or(0, |state| state.thread);
-        // Permissions were checked at the open.
-        let context = Context { uid: 0, gid: 0, pid: thread };
-
-        let mut state = RequestState { thread, ..RequestState::default() };
-        self.track_pages(now, context, &read, &mut state);
-        self.request_states.insert(token, state);
-        self.start_in_order(now, Pending::new(token, context, read));
-    }
-
     /// Handles a signal to the requesting thread. A blocked lock request gets its reply promptly.
     pub fn on_interrupt(&mut self, now: Time, token: u64) {
-        if !self.barriers.interrupt(token) {
+        if !self.order.interrupt(token) && !self.mappings.interrupt(token) {
             self.translator.on_interrupt(token);
         }
         self.drain(now);
@@ -389,7 +222,8 @@ impl Fs {
 
     /// Handles FORGET: the kernel released `count` lookup references to an inode.
     pub fn on_forget(&mut self, ino: InodeId, count: u64) {
-        let may_lose = |ino| is_unflushed(&self.core, ino) || self.writebacks.has_detached(ino);
+        let may_lose =
+            |ino| is_unflushed(&self.core, ino) || self.mappings.writebacks().has_detached(ino);
         if self.translator.forget(ino, count, may_lose) {
             self.kernel_cache.on_forget(ino);
             self.rename_races.forget(ino);
@@ -453,7 +287,7 @@ impl Fs {
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
         if matches!(call, Call::Flush) {
             self.core.prepare_final_flush(now);
-            self.resume(now, Blocked::Flush { token });
+            self.with_mappings(now, |mappings, facts| mappings.on_flush(facts, token));
         } else {
             self.call(now, CallOwner::Process { token }, call);
         }
@@ -530,16 +364,7 @@ impl Fs {
         self.readers.sweep_if_due(&mut self.core, now);
         self.poll_late_size(now);
         self.check_progress(now);
-        while let Some(read) = self.barriers.take_due(now) {
-            self.resume(now, read);
-        }
-        self.mapped_space.on_deadline(now);
-        while let Some((token, probed)) = self.mapped_space.poll_probe(now) {
-            match probed {
-                Ok(hold) => self.on_hold(now, token, hold),
-                Err(reply) => self.send_reply(now, token, *reply),
-            }
-        }
+        self.with_mappings(now, Mappings::on_deadline);
         let translator = &self.translator;
         self.kernel_cache.on_deadline(now, |ino| translator.lookups(ino));
         while let Some(timeout) = self.kernel_cache.poll_timeout() {
@@ -559,10 +384,9 @@ impl Fs {
 
     /// When to call [`Fs::on_deadline`].
     pub fn next_deadline(&self) -> Time {
-        let probe = self.mapped_space.next_probe().min(self.grants.late_sizes.next_deadline());
-        let others = self.core.next_deadline().min(self.kernel_cache.next_deadline()).min(probe);
-        let others = others.min(self.writebacks.next_deadline()).min(self.barriers.next_deadline());
-        let others = others.min(self.claims.next_deadline());
+        let caches = self.core.next_deadline().min(self.kernel_cache.next_deadline());
+        let others =
+            caches.min(self.mappings.next_deadline()).min(self.grants.late_sizes.next_deadline());
         self.name_checks.values().map(|check| check.deadline).fold(others, Time::min)
     }
 
@@ -587,12 +411,12 @@ impl Fs {
     /// Number of files with uncommitted data.
     pub fn dirty_files(&self) -> usize {
         let buffered = self.core.dirty_files().into_iter();
-        BTreeSet::from_iter(buffered.chain(self.writebacks.files_with_detached())).len()
+        BTreeSet::from_iter(buffered.chain(self.mappings.writebacks().files_with_detached())).len()
     }
 
     /// Number of buffered bytes that are not committed yet.
     pub fn dirty_bytes(&self) -> usize {
-        self.core.dirty_bytes() + self.writebacks.detached_bytes() as usize
+        self.core.dirty_bytes() + self.mappings.writebacks().detached_bytes() as usize
     }
 
     /// The cause of any data loss that no fsync of the root directory has reported.
@@ -607,7 +431,7 @@ impl Fs {
 
     /// Number of failed writebacks of mapped pages.
     pub fn lost_write_backs(&self) -> u64 {
-        self.mapped_space.lost()
+        self.mappings.lost_writebacks()
     }
 
     /// Number of requests that each safeguard has modified or delayed, by metric label.
@@ -632,167 +456,8 @@ impl Fs {
     pub fn check_invariants(&self) {
         self.translator.check_invariants();
         self.kernel_cache.check_invariants();
-        self.shadow_pages.check_invariants();
-        self.mapped_space.check_invariants();
-        self.writebacks.check_invariants();
+        self.mappings.check_invariants();
         self.check_ledger();
-    }
-
-    fn start_request(&mut self, now: Time, token: u64, context: Context, request: Request) {
-        if let Request::Write { ino, handle, offset, ref bytes, kind: WriteKind::Mapped, sync } =
-            request
-        {
-            if self.barriers.is_fenced(ino) {
-                return self.finish_request(now, token, Reply::Error(Status::SessionGone));
-            }
-            let pages = Diff::plain((offset, bytes.clone()));
-            return self.queue_writeback(now, token, (ino, handle), pages, sync);
-        }
-        if let Some(decoy) = self.rename_races.decoy_in(&request) {
-            tracing::debug!(ino = %decoy.real, "a call other than a rename has met a decoy");
-            self.kernel_cache.names.unleased.on_walked_to(decoy.real, decoy.sent);
-            // The cluster's `ENOENT` would keep Linux from repeating the call.
-            if let Request::Link { .. } = request {
-                return self.finish_request(now, token, Reply::Error(Status::Stale));
-            }
-        }
-        if let Some(max) = self.max_replicas
-            && max_replicas::is_exceeded(max, &request, self.core.map())
-        {
-            return self.finish_request(now, token, Reply::Error(Status::NotPermitted));
-        }
-        self.start_in_order(now, Pending::new(token, context, request));
-    }
-
-    fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
-        if let Reply::Error(status) = reply
-            && let Some(ino) = self.request_states.get(&token).and_then(|state| state.written_back)
-        {
-            self.on_stores_lost(ino, status);
-        }
-        let Some(state) = self.request_states.get_mut(&token) else {
-            return self.send_reply(now, token, reply);
-        };
-        if let Some(ino) = state.locked.take()
-            && !matches!(reply, Reply::Error(_))
-        {
-            return self.grant(now, token, ino, reply);
-        }
-        if let Reply::Bytes(new) = &reply
-            && let Some(reread) = state.reread.take_if(|reread| reread.old != *new)
-        {
-            return self.grant_pages(now, token, reread, reply);
-        }
-        let may_have_holes = |ino| self.core.may_have_holes(ino);
-        if let Some(hold) = self.mapped_space.hold_reply(now, token, state, &reply, may_have_holes)
-        {
-            return self.on_hold(now, token, hold);
-        }
-        self.send_reply(now, token, reply);
-    }
-
-    /// If the call is a write, lets it use the space reserved for its pages.
-    /// The call must be submitted next.
-    fn pass_on_space(&mut self, call: &Call) {
-        let Call::Write { ino, at: WriteAt::Offset(offset), ref bytes, .. } = *call else { return };
-        let freed = self.mapped_space.on_write(&self.request_states, ino, offset, bytes.len());
-        self.core.free_mapped(freed);
-    }
-
-    fn on_hold(&mut self, now: Time, token: u64, hold: Hold) {
-        if let Hold::Reserve(bytes) = hold {
-            self.count_safeguard("mapped_space");
-            self.call(
-                now,
-                CallOwner::Reservation { request: token },
-                Call::ReserveMapped { bytes },
-            );
-        }
-    }
-
-    /// Handles the result of a space reservation for the read `token`.
-    fn on_reservation(&mut self, now: Time, token: u64, result: Result<dfs_client::Reply, Status>) {
-        let timeout = limits::RESERVE_PAUSE;
-        match self.mapped_space.on_reservation(now, token, &self.request_states, result) {
-            Some(SpaceOutcome::Reply { reply, unused }) => {
-                self.core.free_mapped(unused);
-                self.send_reply(now, token, reply);
-            }
-            Some(SpaceOutcome::Allocate { ino, range }) => {
-                let mode = AllocateMode::Reserve { keep_size: true };
-                let call = Call::Allocate { ino, range, mode, kill_privileges: false };
-                self.call(now, CallOwner::Reservation { request: token }, call);
-            }
-            Some(SpaceOutcome::Drop { parts }) => {
-                let id = self.barriers.add(Blocked::Space { token });
-                self.kernel_cache.drop_parts(now, id, parts, timeout);
-            }
-            Some(SpaceOutcome::WriteBack { .. }) | None => {}
-        }
-    }
-
-    fn translate_request(&mut self, token: u64, context: Context, request: Request) {
-        if let Request::Read { ino, range, .. } = request {
-            self.prepare_overlay(token, ino, range);
-        }
-        self.shadow_pages.locks.on_request(token, &request);
-        match request {
-            Request::Flush { ino, handle, key }
-                if self.environment.is_durable && self.shadow_pages.is_open_for_writing(handle) =>
-            {
-                self.translator.sync_and_close(Token(token), ino, handle, key)
-            }
-            _ => self.translator.on_request(token, context, request),
-        }
-    }
-
-    fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
-        if let Reply::Bytes(_) = reply
-            && let Some(read) = self.kernel_cache.read_to_repeat(now, token)
-        {
-            return self.repeat_read(now, token, read);
-        }
-
-        self.readers.on_reply(&mut self.core, now, token, &reply);
-        self.shadow_pages.locks.on_reply(token, &reply);
-        self.direct_reads.retain(|_, reads| {
-            reads.remove(&token);
-            !reads.is_empty()
-        });
-        let mut shadowed = None;
-        if let Some(state) = self.request_states.remove(&token) {
-            if let Some(PageChange::Read(ino, _) | PageChange::Written { ino, .. }) = state.pages {
-                shadowed = Some(ino);
-            }
-            self.failed_writes.on_reply(&state, &reply);
-            let (read, opened) = match state.pages {
-                Some(PageChange::Read(ino, range)) => (Some((ino, range.end())), None),
-                Some(PageChange::Opened(ino, _)) => match &reply {
-                    Reply::Created(_, file) => (None, Some(file.ino)),
-                    reply => (None, ino.filter(|_| matches!(reply, Reply::Opened(_)))),
-                },
-                _ => (None, None),
-            };
-            let opened = opened.filter(|ino| !self.shadow_pages.is_mappable(*ino));
-            self.shadow_pages.on_reply(state.pages, &reply);
-            read.into_iter().for_each(|(ino, end)| self.mark_beyond_size(now, ino, end));
-            opened.into_iter().for_each(|ino| self.on_mappable(now, ino));
-        }
-        let translator = &self.translator;
-        let lookups = |ino| translator.lookups(ino);
-        with_leases(&self.core, now, |leases| {
-            self.kernel_cache.on_reply(now, token, reply, lookups, leases)
-        });
-        if let Some(ino) = shadowed {
-            self.evict_shadows(now, ino);
-        }
-    }
-
-    /// Tells the shadow pages up to `end` where the kernel's size is.
-    fn mark_beyond_size(&mut self, now: Time, ino: InodeId, end: u64) {
-        if let Some((kernel_size, _)) = self.kernel_cache.sizes(now, ino) {
-            self.shadow_pages.mark_beyond_size(ino, kernel_size..end);
-        }
     }
 
     fn on_link_action(&mut self, mut action: LinkAction) {
@@ -815,9 +480,9 @@ impl Fs {
         for link in std::mem::take(&mut self.links) {
             self.outputs.push_back(FsOutput::Link(LinkAction::Close { link }));
         }
-        let mut files_to_fence = self.translator.on_locks_lost(
+        self.translator.on_locks_lost(
             |ino, kind, lock_owner| self.core.holds_lock(ino, kind, lock_owner),
-            |handle| self.shadow_pages.is_open_for_writing(handle),
+            |handle| self.mappings.is_open_for_writing(handle),
         );
         let mut files = BTreeSet::from_iter(self.core.dirty_files());
         // Nobody misses the data of a file that was removed and closed.
@@ -834,7 +499,7 @@ impl Fs {
         Self::log_losses(&(&files | &others));
         let established = others.iter().copied().filter(|ino| self.is_established(*ino)).collect();
         self.translator.on_inodes_lost(&files, &others, &established, |handle| {
-            self.shadow_pages.is_open_for_writing(handle)
+            self.mappings.is_open_for_writing(handle)
         });
         self.sessions_lost += 1;
         self.config.begin_session(&mut self.random);
@@ -846,24 +511,9 @@ impl Fs {
         }
         self.kernel_cache.on_session_lost(now);
         self.grants.on_session_lost();
-        self.mapped_space.on_session_lost();
         self.translator.on_new_session();
         self.recorder.iter_mut().for_each(|it| it.on_new_session(self.config.token));
-        self.claims.on_session_lost();
-        for token in self.writebacks.waiting() {
-            self.on_writeback_result(now, token, Reply::Error(Status::SessionGone));
-        }
-        for id in self.barriers.on_session_lost() {
-            self.barriers.take(id).into_iter().for_each(|blocked| self.resume(now, blocked));
-        }
-        files_to_fence.extend(self.shadow_pages.mappable_files());
-        // Reject writebacks of these files' dirty mapped pages, which could overwrite data that
-        // other mounts wrote after the session expired; see `mmap/barriers.rs`.
-        for ino in files_to_fence {
-            if self.may_be_dirty(ino) {
-                self.drain_first(now, ino, DrainScope::File, Blocked::StaleWritebacks { ino });
-            }
-        }
+        self.with_mappings(now, Mappings::on_session_lost);
         for (id, call) in std::mem::take(&mut self.calls_to_retry) {
             if !self.translator.may_repeat(id) {
                 self.translator.on_done(id, Err(Status::SessionGone));

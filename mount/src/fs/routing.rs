@@ -1,8 +1,8 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
 use dfs_client::internal::{
-    flush_buffers, holds_write_delegation, inspect_attributes, submit_merge, submit_with_next,
-    surviving_data, take_lost_inodes,
+    flush_buffers, inspect_attributes, submit_merge, submit_with_next, surviving_data,
+    take_lost_inodes,
 };
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::level::Needs;
@@ -13,10 +13,11 @@ use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{LockWait, OpReply, QueryReply};
 
 use super::call_owner::CallOwner;
-use super::kernel_cache::{CacheOutput, DrainScope};
-use super::mmap::barriers::{Barriers, Blocked};
+use super::kernel_cache::{CacheOutput, Timeout};
+use super::mmap::barriers::Barriers;
 use super::mmap::block_counts::cover_stores;
-use super::requests::Reply;
+use super::request_state::RequestState;
+use super::requests::{Reply, Token};
 use super::translate::Effect;
 use super::{Fs, FsOutput, with_leases};
 
@@ -29,7 +30,7 @@ impl Fs {
     }
 
     pub(super) fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
-        self.pass_on_space(&call);
+        self.core.free_mapped(self.mappings.pass_on_space(&call));
         let token = CallOwner::Translator { id }.token();
         // An fsync must not revoke anything just to locate another directory's loss. A visit must
         // not wait for a silent mount, because it holds the root directory's lock.
@@ -38,7 +39,8 @@ impl Fs {
         }
 
         // Before Linux 6.16, a writeback can outlast the `munmap` that has started it.
-        let has_late_writes = self.kernel_cache.queues_writebacks() && !self.writebacks.is_empty();
+        let has_late_writes =
+            self.kernel_cache.queues_writebacks() && !self.mappings.writebacks().is_empty();
         if matches!(call, Call::Flush) && !has_late_writes {
             return flush_buffers(&mut self.core, now, token);
         }
@@ -64,10 +66,7 @@ impl Fs {
             while let Some(effect) = self.translator.poll_effect() {
                 self.on_effect(now, effect);
             }
-            let mut has_work = self.advance_writebacks(now);
-            while let Some((ino, page)) = self.shadow_pages.take_zeroed() {
-                self.kernel_cache.mark_stale(now, ino, page);
-            }
+            let mut has_work = self.advance_mappings(now);
             if !self.name_checks.is_empty() {
                 has_work |= self.advance_name_checks(now);
             }
@@ -111,11 +110,13 @@ impl Fs {
                 });
             }
             Effect::SetIdCleared { ino } => self.kernel_cache.on_set_id_cleared(now, ino),
-            Effect::Reply { token, reply } if self.writebacks.get(token).is_some() => {
-                self.on_writeback_result(now, token, reply)
+            Effect::Reply { token, reply } if self.mappings.writebacks().contains(token) => {
+                let result = if let Reply::Error(status) = reply { Err(status) } else { Ok(()) };
+                let unwritten = self.translator.take_unwritten(Token(token));
+                self.with_mappings(now, |it, facts| it.on_written(facts, token, result, unwritten))
             }
             Effect::Reply { token, mut reply } => {
-                self.apply_overlay(token, &mut reply);
+                self.mappings.apply_overlay(token, &mut reply);
                 self.finish_request(now, token, reply)
             }
             Effect::Interrupt { id } => {
@@ -128,7 +129,7 @@ impl Fs {
     fn on_cache_output(&mut self, now: Time, output: CacheOutput) -> bool {
         match output {
             CacheOutput::Reply { token: id, reply, .. } if Barriers::is_barrier(id) => {
-                if let Some(Blocked::Grant { token }) = self.barriers.take(id) {
+                if let Some(token) = self.grants.take_barrier(id) {
                     let error = (reply != Reply::Done).then_some(Status::TimedOut);
                     self.end_grant(now, token, error);
                 }
@@ -136,38 +137,68 @@ impl Fs {
             }
             CacheOutput::Reply { token, mut reply, mut policy } => {
                 cover_stores(&mut reply, &mut policy, |file| {
-                    self.shadow_pages.is_mappable(file.ino)
+                    self.mappings.may_have_stores(file.ino, file.size)
                         && self.kernel_cache.had_pages(file.ino)
-                        && !self.shadow_pages.is_emptied(file.ino, file.size)
                 });
                 self.rename_races.on_sent(now, token, &reply, &mut policy);
                 self.recorder.iter_mut().for_each(|it| it.on_reply(now, token, &reply));
-                if !self.abandoned_closes.remove(&token) {
+                if !self.order.abandoned_closes.remove(&token) {
                     self.outputs.push_back(FsOutput::Reply { token, reply, policy });
                 }
-                let has_followers = self.after_reply.contains_key(&token);
-                if has_followers {
-                    self.start_followers(now, token);
-                }
-                has_followers
+                self.start_followers(now, token)
             }
             CacheOutput::Invalidate { id, invalidation } => {
                 self.outputs.push_back(FsOutput::Invalidate { id, invalidation });
                 false
             }
             CacheOutput::RecallDone { id } => {
-                self.shadow_pages.on_drained(id);
-                match self.barriers.take(id) {
-                    Some(blocked) => self.resume(now, blocked),
-                    // Nothing waits for this writeback: it timed out, or the session ended.
-                    None if Barriers::is_barrier(id) => {}
-                    None => {
-                        tracing::debug!(recall = id, "the recall is complete");
-                        self.core.on_invalidated(now, id)
-                    }
+                if !Barriers::is_barrier(id) {
+                    tracing::debug!(recall = id, "the recall is complete");
+                    self.core.on_invalidated(now, id);
+                } else if let Some(token) = self.grants.take_barrier(id) {
+                    self.drain_for_grant(now, token);
+                } else {
+                    self.with_mappings(now, |mappings, facts| mappings.on_drained(facts, id));
                 }
                 true
             }
+        }
+    }
+
+    pub(super) fn on_timeout(&mut self, now: Time, timeout: Timeout) {
+        match timeout {
+            Timeout::Drain { id } => match self.grants.take_barrier(id) {
+                Some(token) => self.end_grant(now, token, Some(Status::TimedOut)),
+                None => self.with_mappings(now, |it, facts| it.on_drain_stalled(facts, id)),
+            },
+            Timeout::Deadlock { id } => {
+                let buffered = self.core.dirty_files();
+                self.with_mappings(now, |it, facts| it.on_deadlock(facts, id, &buffered));
+            }
+            Timeout::BlockedDrain { id, ino } => {
+                let mut locked = self.held_pages(ino);
+                let grants = self.grants.by_token.values().filter(|grant| grant.locked == ino);
+                locked.extend(grants.filter_map(|grant| grant.pages));
+                self.kernel_cache.skip_pages(now, id, locked);
+            }
+            Timeout::Reply { thread, ino, reply } => self.on_reply_replaced(thread, ino, reply),
+        }
+    }
+
+    /// The kernel has got an error, so it will never release the reply's handle or lookup.
+    fn on_reply_replaced(&mut self, thread: u32, ino: Option<InodeId>, reply: Reply) {
+        if let Reply::Opened(handle) | Reply::Created(handle, _) = reply {
+            self.mappings.discard_handle(handle);
+            self.translator.discard_handle(handle);
+        }
+
+        match reply {
+            Reply::Entry(file) | Reply::Created(_, file) => self.on_forget(file.ino, 1),
+            Reply::Written(_) => {
+                let state = RequestState { thread, written: ino, ..RequestState::default() };
+                self.failed_writes.on_reply(&state, &Reply::Error(Status::TimedOut));
+            }
+            _ => {}
         }
     }
 
@@ -195,7 +226,7 @@ impl Fs {
         for (&ino, &status) in &lost {
             self.translator.losses.record_among(ino, status, |it| lost.contains_key(&it));
             if self.environment.is_durable {
-                let is_writable = |handle| self.shadow_pages.is_open_for_writing(handle);
+                let is_writable = |handle| self.mappings.is_open_for_writing(handle);
                 self.translator.fail_closes(ino, status, is_writable);
             }
         }
@@ -215,10 +246,10 @@ impl Fs {
                     });
                 }
             }
-            CallOwner::Reservation { request } => self.on_reservation(now, request, result),
+            CallOwner::Mappings(purpose) => {
+                self.with_mappings(now, |it, facts| it.on_call_done(facts, purpose, result))
+            }
             CallOwner::Grant { request } => self.on_grant_attributes(now, request, result),
-            CallOwner::LateStores { request } => self.on_late_stores_checked(now, request, result),
-            CallOwner::Claim { number } => self.on_claim_result(now, number, result),
             CallOwner::LateSize => self.on_late_size(now, result),
             CallOwner::NameCheck { request } => self.on_name_verified(now, request, result),
         }
@@ -250,17 +281,10 @@ impl Fs {
         | Invalidation::Names { directory: ino }) = what;
         self.translator.on_foreign_change(ino);
         self.grants.on_recall(ino);
-        // The client also returns delegations that it only might have. Writebacks without one can
-        // wait for another mount's recall, so waiting for them here could deadlock.
-        let flushes = (self.may_be_dirty(ino) || self.writebacks.has_detached(ino))
-            && self.core.is_write_recalled(ino)
-            && holds_write_delegation(&self.core, ino);
-        tracing::debug!(recall = id, ?what, flushes, "recalling from the kernel");
-        if flushes {
-            self.require_twins_for_reads(ino);
-            let recall = Blocked::Recall { id: Some(id), ino, is_claimed: false };
-            self.drain_first(now, ino, DrainScope::File, recall);
-        } else if !self.recall_attributes(now, id, ino) {
+
+        let awaits_stores = self.with_mappings(now, |it, facts| it.on_recall(facts, id, ino));
+        tracing::debug!(recall = id, ?what, awaits_stores, "recalling from the kernel");
+        if !awaits_stores && !self.recall_attributes(now, id, ino) {
             self.recall(now, id, what);
         }
     }

@@ -263,7 +263,7 @@ impl Shared {
                 successor.await_serving(&self.connection);
             }
             Err(reason) => {
-                self.remote.run(|server, _| server.fs.cancel_handover());
+                self.remote.run(|server, _| server.fs.mappings.cancel_handover());
                 session.resume();
                 successor.refuse(&reason);
             }
@@ -294,8 +294,8 @@ impl Shared {
                 let retire = move |server: &mut Server, now| {
                     let is_ready = server.is_quiescent(now)
                         && (locks == Locks::Break || server.fs.locked_file().is_none());
-                    let given =
-                        is_ready.then(|| successor.give(&token, &server.fs.twins_for_successor()));
+                    let given = is_ready
+                        .then(|| successor.give(&token, &server.fs.mappings.twins_for_successor()));
                     given.inspect(|given| given.iter().for_each(|()| server.fs.retire()))
                 };
                 if let Some(given) = self.poll(pause, retire) {

@@ -42,7 +42,7 @@ use nix::unistd::{getegid, geteuid};
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::Context;
 use crate::fs::translate::{HasPrivilege, Identify, KeepsSetgid, MayOpen, Options, ReadOnlyProbe};
-use crate::fs::{Fs, stores};
+use crate::fs::{Fs, mmap};
 use crate::fuse::cluster_attribute;
 use crate::fuse::long_waits;
 use crate::fuse::remote::Remote;
@@ -556,7 +556,7 @@ impl MountProcess {
         let decay = tick(DECAY_INTERVAL);
         let ended = mounted.session.ended.clone();
         let cache_bytes = dfs_runtime::options::cache_memory(args.cache);
-        let mut dirty_limit = mounted.mount.dirty_limit(stores::dirty_limit(cache_bytes));
+        let mut dirty_limit = mounted.mount.dirty_limit(mmap::dirty_limit(cache_bytes));
         dirty_limit.adjust();
         let callers = mounted.shared.as_ref().map_or_else(never, |shared| shared.callers.clone());
         if let Some(reason) = map.why_degraded() {

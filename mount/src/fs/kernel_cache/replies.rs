@@ -65,9 +65,11 @@ impl KernelCache {
         self.advance(now);
     }
 
-    /// Returns the read `token` if an invalidation has skipped it. Its data may then be too old.
-    pub(crate) fn read_to_repeat(&mut self, now: Time, token: u64) -> Option<Request> {
-        let &(_, InFlight::Read { ino, handle, range, paged }) = self.requests.get(Token(token))?
+    /// Returns the read `token` and its thread if an invalidation has skipped it. Its data may then
+    /// be too old.
+    pub(crate) fn read_to_repeat(&mut self, now: Time, token: u64) -> Option<(u32, Request)> {
+        let &(thread, InFlight::Read { ino, handle, range, paged }) =
+            self.requests.get(Token(token))?
         else {
             return None;
         };
@@ -76,7 +78,7 @@ impl KernelCache {
         }
 
         self.files.on_read_repeated(now, ino, Span::of_bytes(range.offset, range.end()));
-        Some(Request::Read { ino, handle, range, paged })
+        Some((thread, Request::Read { ino, handle, range, paged }))
     }
 
     /// The file that this request looks up for a visit.

@@ -1,22 +1,5 @@
-//! Writeback barriers, which hold a request or reply until the kernel has written back, and usually
-//! dropped, a file's pages. They serve these purposes:
-//!
-//! - **File locks cover shared mappings.** Dirty pages are written back before an unlock: those of
-//!   the locked file, and for an exclusive lock those of all files, which it may protect too.
-//! - **Write delegations cover them too.** Dirty pages are written back before one is returned.
-//! - **Renaming a directory commits the stores below it,** like other writes.
-//! - **Direct I/O is ordered after earlier stores,** which Linux ensures only from 6.6 on.
-//! - **`SEEK_DATA` sees mmap writes.** Otherwise it would miss data stored into a hole, and `cp`
-//!   would skip that data.
-//! - **Fencing after a lost session.** Other mounts may have acquired the session's locks and write
-//!   delegations, possibly hours ago. Old dirty pages must not overwrite those mounts' data, so
-//!   writebacks are rejected until the kernel has dropped the pages.
-//!
-//! Locks need no barrier for a file on which the session holds a write delegation. Any access by
-//! another client, even a lock request, recalls the delegation, and the recall writes the pages
-//! back. The session therefore must not return that delegation voluntarily.
-//!
-//! If the writeback stalls, a request fails. A recall waits until the leader revokes it.
+//! The *barriers*: work that is held back, usually until the kernel has drained a file. See
+//! [`super::ordering`] for the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +8,7 @@ use dfs_proto::posix::pages::{PAGE_BYTES, touched};
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::shadow_pages::Eviction;
+use super::twins::Eviction;
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Context, KernelInvalidation, Request};
 
@@ -51,30 +34,48 @@ impl Pending {
     }
 }
 
+pub fn is_close(request: &Request) -> bool {
+    matches!(request, Request::Flush { .. } | Request::Release { .. })
+}
+
 /// The work that a barrier holds back.
 #[derive(Debug)]
 pub enum Blocked {
-    /// An unlock, lock downgrade, close, seek or direct I/O, or a request that follows another.
     Request(Pending),
-    /// The reply that grants a lock.
-    Grant { token: u64 },
     /// The recall of a write delegation. If an exclusive claim takes the delegation's place, the
     /// recall goes ahead, which takes its `id`, and the barrier holds back the claim's release.
-    Recall { id: Option<u64>, ino: InodeId, is_claimed: bool },
-    /// The discarding of shadow copies.
+    Recall {
+        id: Option<u64>,
+        ino: InodeId,
+        is_claimed: bool,
+    },
+    /// The discarding of twins.
     Eviction(Eviction),
     /// A flush for the mount process.
-    Flush { token: u64 },
+    Flush {
+        token: u64,
+    },
     /// The reply to a page fault for which no space could be reserved yet.
-    Space { token: u64 },
+    Space {
+        token: u64,
+    },
     /// Writebacks of pages dirtied before the session was lost. All of them are rejected, because
     /// the kernel may use the handle of any process that maps the file, so the writer is unknown.
-    StaleWritebacks { ino: InodeId },
+    StaleWritebacks {
+        ino: InodeId,
+    },
 }
 
-/// The queued writebacks that a barrier waits for.
+impl Blocked {
+    pub fn request(&self) -> Option<&Request> {
+        let Blocked::Request(pending) = self else { return None };
+        Some(&pending.request)
+    }
+}
+
+/// What a barrier waits for in the mount.
 #[derive(Debug)]
-pub enum AwaitedStores {
+pub enum Awaited {
     /// Until each file's detached ones are done, up to this token.
     Detached(Vec<(InodeId, u64)>),
     /// Until this file's claim is released.
@@ -109,7 +110,7 @@ pub struct Barriers {
     /// By barrier ID. At most one per kernel request, plus one per file.
     blocked: BTreeMap<u64, Blocked>,
     /// The barriers that wait for the writeback queue or for a time, instead of the kernel.
-    awaiting: BTreeMap<u64, AwaitedStores>,
+    awaiting: BTreeMap<u64, Awaited>,
     timed: BTreeSet<(Time, u64)>,
     /// Number of barrier IDs allocated.
     count: u64,
@@ -159,18 +160,22 @@ impl Barriers {
         self.blocked.values().any(|it| matches!(it, Blocked::Eviction(it) if it.ino == ino))
     }
 
-    pub fn add_awaiting(&mut self, blocked: Blocked, awaited: AwaitedStores) {
+    pub fn add_awaiting(&mut self, blocked: Blocked, awaited: Awaited) {
         let id = self.add(blocked);
         self.awaiting.insert(id, awaited);
     }
 
     /// The ID of the first matching barrier from [`Barriers::add_awaiting`].
-    pub fn find_awaiting(&self, matches: impl Fn(&Blocked, &AwaitedStores) -> bool) -> Option<u64> {
+    pub fn find_awaiting(&self, matches: impl Fn(&Blocked, &Awaited) -> bool) -> Option<u64> {
         self.awaiting.iter().find(|(id, it)| matches(&self.blocked[id], it)).map(|(id, _)| *id)
     }
 
-    pub fn take_awaiting(&mut self, id: u64) -> Option<(Blocked, AwaitedStores)> {
-        self.take(id).zip(self.awaiting.remove(&id))
+    pub fn has_awaiting(&self) -> bool {
+        !self.awaiting.is_empty()
+    }
+
+    pub fn take_awaiting(&mut self, id: u64) -> (Blocked, Awaited) {
+        self.take(id).zip(self.awaiting.remove(&id)).expect("the barrier was just found")
     }
 
     pub fn add_timed(&mut self, blocked: Blocked, until: Time) {
@@ -211,11 +216,6 @@ impl Barriers {
         })
     }
 
-    /// The ranges of a file's pages that held reads keep locked.
-    pub fn locked_pages(&self, file: InodeId) -> BTreeSet<(u64, u64)> {
-        self.requests().filter_map(|pending| pages_of_read(&pending.request, file)).collect()
-    }
-
     /// Allocates a barrier ID without blocking anything on it.
     pub fn next_id(&mut self) -> u64 {
         self.count += 1;
@@ -235,21 +235,18 @@ impl Barriers {
         false
     }
 
-    /// Removes the barrier that holds this request or its reply. A close stays, because it must
-    /// release its locks, and only after the stores that they protect.
-    pub(crate) fn take_abandoned(&mut self, request: u64) -> Option<Blocked> {
-        let (&id, _) = self.blocked.iter().find(|(_, blocked)| match blocked {
-            Blocked::Request(Pending {
-                request: Request::Flush { .. } | Request::Release { .. },
-                ..
-            }) => false,
-            Blocked::Request(Pending { token, .. }) | Blocked::Grant { token } => *token == request,
-            _ => false,
-        })?;
+    /// Removes the barrier that holds a matching request.
+    pub fn take_request(&mut self, matches: impl Fn(&Pending) -> bool) -> Option<Blocked> {
+        let mut all = self.blocked.iter();
+        let (&id, _) = all.find(|(_, it)| matches!(it, Blocked::Request(it) if matches(it)))?;
 
         self.awaiting.remove(&id);
         self.timed.retain(|(_, timed)| *timed != id);
         self.take(id)
+    }
+
+    pub fn get(&self, id: u64) -> Option<&Blocked> {
+        self.blocked.get(&id)
     }
 
     /// Whether `id` identifies a barrier rather than a recall.
@@ -262,12 +259,13 @@ impl Barriers {
         self.blocked.remove(&id)
     }
 
-    /// Discards the recalls of a lost session. Returns the barriers that were waiting for space.
-    pub fn on_session_lost(&mut self) -> Vec<u64> {
+    /// Discards the recalls of a lost session. Returns the reads that were waiting for space.
+    pub fn on_session_lost(&mut self) -> Vec<Blocked> {
         self.blocked.retain(|_, blocked| !matches!(blocked, Blocked::Recall { .. }));
         self.awaiting.retain(|id, _| self.blocked.contains_key(id));
-        let space =
-            self.blocked.iter().filter(|(_, blocked)| matches!(blocked, Blocked::Space { .. }));
-        space.map(|(id, _)| *id).collect()
+
+        let reads = self.blocked.iter().filter(|(_, it)| matches!(it, Blocked::Space { .. }));
+        let ids = Vec::from_iter(reads.map(|(id, _)| *id));
+        ids.into_iter().filter_map(|id| self.take(id)).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! The state of this mount's [store claims](dfs_proto::wire::internal::store_claims).
 //!
 //! A claim is requested, held until its writebacks are written, and released. Each request is
-//! repeated until its outcome is known. `fs/store_claims.rs` decides when a file needs one.
+//! repeated until its outcome is known. `stores.rs` decides when a file needs one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -17,7 +17,7 @@ const PLAIN_RUNS_MAX: usize = 4;
 pub(crate) struct Diff {
     pub offset: u64,
     pub bytes: Bytes,
-    /// The range's shadow copy. If it is set, only the bytes that differ from it may be written.
+    /// The range's twin. If it is set, only the bytes that differ from it may be written.
     pub twin: Option<Bytes>,
 }
 

@@ -1,22 +1,327 @@
-//! Support for writable shared mappings.
+//! Makes writable shared mappings safe.
 //!
-//! FUSE reports a store into a mapping only later, as the writeback of a whole page. That causes
-//! these problems:
+//! FUSE reports neither mappings nor stores. The mount sees a read of a page, and later a writeback
+//! of the whole page. Any file that is open for reading and writing is therefore *mappable*, and any
+//! of its cached pages may be dirty.
 //!
-//! - [`shadow_pages`]: the page may overwrite bytes that another mount has changed.
-//! - [`reservations`]: the cluster may be full by the time of the writeback.
-//! - `barriers`: the lock or session that protected the store may be gone by then.
-//! - `block_counts`: until then, the file may seem to have no data.
-//! - `writeback_queue`: the kernel does not repeat a writeback that fails.
-//! - `claims`: a program may exit while the mount still holds its stores.
+//! **A store is not written over newer data,** because only the bytes that differ from the page's
+//! *twin*, a copy from before the store, are written (`twins.rs`). A page never outlives its twin,
+//! unless the write delegation keeps other mounts from changing the file (`pages.rs`). Where a store
+//! must precede another mount's write of the same bytes, that write waits:
+//!
+//! - An unlock, and the return of a write delegation, first *drain* the file: the kernel writes its
+//!   dirty pages back (`ordering.rs`).
+//! - If a program can finish before its stores are written, the leader knows of them, through the
+//!   write delegation or a *claim* (`claims.rs`). If an outage prevents that, the stores give way to
+//!   later writes of the same bytes (`stores.rs`).
+//! - A lost session has lost all these, so its remaining stores are rejected.
+//!
+//! **A store is not lost,** because Linux's single attempt at a writeback is retried for as long as
+//! the session lives (`writeback_queue.rs`), and space for it is reserved before a hole is paged in
+//! (`reservations.rs`). Stores that give way, are rejected or do not fit fail the file's next sync.
+//!
+//! `Mappings` owns all this state. It is told of events, together with `Facts` about the client and
+//! the kernel's cache, and answers with `Action`s (`interface.rs`).
 
 pub(super) mod barriers;
 pub(super) mod block_counts;
-pub(super) mod claims;
+mod claims;
 pub(crate) mod diff;
 mod exclusive_locks;
+pub(super) mod interface;
+mod ordering;
 mod page_bitmap;
+mod pages;
+pub(crate) mod request_state;
 pub mod reservations;
-pub mod shadow_pages;
-mod shadow_table;
-pub(super) mod writeback_queue;
+mod space;
+mod stores;
+#[cfg(test)]
+mod tests;
+mod twin_table;
+pub(crate) mod twins;
+mod writeback_queue;
+
+/// The former name of the twins.
+#[doc(hidden)]
+pub mod shadow_pages {
+    pub use super::twins::Twins as ShadowPages;
+}
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dfs_client::{Config, InjectedBug};
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
+
+use super::kernel_cache::DrainScope;
+use super::requests::{Handle, OpenMode, Request, WriteKind};
+use barriers::{Barriers, Blocked};
+use claims::Claims;
+use diff::Diff;
+use exclusive_locks::ExclusiveLocks;
+use interface::{Action, Facts, Purpose};
+use request_state::RequestStates;
+use reservations::{MappedSpace, UsesMapping};
+use twins::Twins;
+use writeback_queue::WritebackQueue;
+
+/// Twins may take as much memory as the cache, but at least this much.
+const TWIN_BYTES_MIN: usize = 8 << 20;
+/// A mount may have this much in dirty mapped pages even if its cache is smaller.
+const DIRTY_BYTES_MIN: u64 = 64 << 20;
+
+/// The limit on a mount's dirty mapped pages.
+pub(crate) fn dirty_limit(cache_bytes: u64) -> u64 {
+    cache_bytes.max(DIRTY_BYTES_MIN)
+}
+
+/// A deliberate bug, which the simulator must catch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    StoresLeftBehind,
+    TwinsEvictedEarly,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Mappings {
+    twins: Twins,
+    twin_budget: usize,
+    /// The files whose write delegation was requested to save twins, since the last eviction.
+    delegation_requests: BTreeSet<InodeId>,
+    /// The newest twin at [`Mappings::begin_handover`].
+    handover_sequence: Option<u64>,
+    space: MappedSpace,
+    writebacks: WritebackQueue,
+    /// How long writebacks may make no progress before they are detached.
+    stall_timeout: Duration,
+    /// For reads in flight, by token: their offset, and the detached stores that they must show.
+    overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
+    claims: Claims,
+    barriers: Barriers,
+    locks: ExclusiveLocks,
+    /// The requests in flight that [involve](Mappings::involves) mappings.
+    requests: RequestStates,
+    sessions_lost: u64,
+    injected_bug: Option<Bug>,
+    actions: Vec<Action>,
+}
+
+impl Mappings {
+    pub fn new(config: &Config, uses_mapping: UsesMapping) -> Self {
+        let leaves_stores = config.sabotage == Some(InjectedBug::StoresLeftBehind);
+        Mappings {
+            twin_budget: config.cache_bytes.max(TWIN_BYTES_MIN),
+            space: MappedSpace::new(uses_mapping),
+            writebacks: WritebackQueue::new(dirty_limit(config.cache_bytes as u64)),
+            // Shortly before an attempt times out, so that a waiting `msync` fails with it.
+            stall_timeout: config.op_timeout / 5 * 4,
+            injected_bug: leaves_stores.then_some(Bug::StoresLeftBehind),
+            ..Mappings::default()
+        }
+    }
+
+    pub fn set_twin_budget(&mut self, bytes: usize) {
+        self.twin_budget = bytes;
+    }
+
+    pub fn inject_early_evictions(&mut self) {
+        self.injected_bug = Some(Bug::TwinsEvictedEarly);
+    }
+
+    /// What the latest event asks for, in order.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Whether the request may concern a mapping. Any other need not be reported.
+    pub fn involves(&self, request: &Request) -> bool {
+        let may_have_stores = |ino| {
+            self.twins.is_mappable(ino)
+                || self.writebacks.has_file(ino)
+                || self.claims.stage(ino).is_some()
+        };
+        match *request {
+            Request::Open { mode, .. } | Request::Create { mode, .. } => mode.write,
+            Request::Write { kind: WriteKind::Mapped, .. } => true,
+            Request::Read { ino, .. }
+            | Request::Write { ino, .. }
+            | Request::SetAttributes { ino, .. }
+            | Request::Truncate { ino, .. }
+            | Request::Allocate { ino, .. }
+            | Request::Seek { ino, .. } => may_have_stores(ino),
+            Request::Copy { from, to, .. } => may_have_stores(from.0) || may_have_stores(to.0),
+            // These can concern other files than their own.
+            Request::SetLock { .. }
+            | Request::Flush { .. }
+            | Request::Release { .. }
+            | Request::Rename { .. }
+            | Request::Sync { .. } => true,
+            _ => false,
+        }
+    }
+
+    /// Whether the request in flight was reported, so that its reply must be too.
+    pub fn tracks(&self, token: u64) -> bool {
+        self.requests.contains_key(&token)
+    }
+
+    pub fn on_call_done(
+        &mut self,
+        facts: &Facts,
+        purpose: Purpose,
+        result: Result<dfs_client::Reply, Status>,
+    ) {
+        match purpose {
+            Purpose::Reservation { request } => self.on_reservation(facts, request, result),
+            Purpose::LateStores { request } => self.on_late_stores_checked(facts, request, result),
+            Purpose::Claim { number } => self.on_claim_answered(facts, number, result.err()),
+        }
+    }
+
+    /// Whether [`Self::advance_waits`] and the steps after it may have anything to do.
+    pub fn has_work(&self) -> bool {
+        self.barriers.has_awaiting()
+            || !self.writebacks.is_empty()
+            || !self.claims.is_empty()
+            || self.twins.has_zeroed()
+    }
+
+    pub fn next_deadline(&self) -> Time {
+        let stores = self.writebacks.next_deadline().min(self.claims.next_deadline());
+        stores.min(self.barriers.next_deadline()).min(self.space.next_probe())
+    }
+
+    pub fn on_deadline(&mut self, facts: &Facts) {
+        self.writebacks.on_deadline(facts.now);
+        while let Some(read) = self.barriers.take_due(facts.now) {
+            self.resume(facts, read);
+        }
+        self.probe_reads(facts.now);
+    }
+
+    /// Rejects all stores so far. Other mounts may have taken the session's locks and delegations,
+    /// possibly hours ago.
+    pub fn on_session_lost(&mut self, facts: &Facts) {
+        self.sessions_lost += 1;
+        self.space.on_session_lost();
+        self.claims.on_session_lost();
+
+        for token in self.writebacks.waiting() {
+            self.on_attempt_done(facts, token, Err(Status::SessionGone));
+        }
+        for read in self.barriers.on_session_lost() {
+            self.resume(facts, read);
+        }
+        for ino in self.dirty_files(facts) {
+            self.fence(ino);
+        }
+    }
+
+    /// Rejects the file's writebacks until the kernel has dropped its pages.
+    pub fn fence(&mut self, ino: InodeId) {
+        self.drain_first(ino, DrainScope::File, Blocked::StaleWritebacks { ino });
+    }
+
+    pub fn check_invariants(&self) {
+        self.twins.check_invariants();
+        self.space.check_invariants();
+        self.writebacks.check_invariants();
+    }
+}
+
+/// Replacing the mount process.
+impl Mappings {
+    /// Drops all mappable pages. Later ones get twins, and later unlocks drain their files, because
+    /// the write delegations are about to end without a recall.
+    pub fn begin_handover(&mut self, facts: &Facts) {
+        self.handover_sequence = Some(self.twins.last_sequence());
+        self.dirty_files(facts).into_iter().for_each(|ino| self.drop_pages(ino));
+    }
+
+    pub fn cancel_handover(&mut self) {
+        self.handover_sequence = None;
+    }
+
+    /// The twins of the pages that the kernel has read since [`Self::begin_handover`].
+    pub fn twins_for_successor(&self) -> Vec<u8> {
+        self.twins.encode_since(self.handover_sequence.unwrap_or(0))
+    }
+
+    /// Called when a successor serves the handles.
+    pub fn retire(&mut self) {
+        (self.twins, self.locks) = Default::default();
+    }
+
+    /// Takes over the handles that are open for writing, and the twins if there are any. The caller
+    /// must then fence each file, or drop its pages.
+    pub fn inherit(
+        &mut self,
+        handles: impl Iterator<Item = (Handle, InodeId, OpenMode)>,
+        twins: &[u8],
+    ) {
+        handles.for_each(|(handle, ino, mode)| self.twins.open(handle, Some(ino), mode));
+        self.twins.inherit(twins);
+    }
+
+    /// Has the kernel write the file's pages back and drop them. Nothing waits for that.
+    pub fn drop_pages(&mut self, ino: InodeId) {
+        let id = self.barriers.next_id();
+        self.twins.on_drain(id, ino);
+        self.actions.push(Action::Drain { id, ino, scope: DrainScope::File });
+    }
+}
+
+/// What the rest of the mount may know.
+impl Mappings {
+    /// The mode of a handle that is open for writing.
+    pub fn mode(&self, handle: Handle) -> Option<OpenMode> {
+        self.twins.mode(handle)
+    }
+
+    pub fn is_open_for_writing(&self, handle: Handle) -> bool {
+        self.twins.is_open_for_writing(handle)
+    }
+
+    pub fn is_writable(&self, ino: InodeId) -> bool {
+        self.twins.is_writable(ino)
+    }
+
+    pub fn mappable_files(&self) -> impl Iterator<Item = InodeId> {
+        self.twins.mappable_files()
+    }
+
+    /// The files whose stores may have yet to reach the mount.
+    pub fn dirty_files(&self, facts: &Facts) -> BTreeSet<InodeId> {
+        self.twins.mappable_files().filter(|ino| (facts.file)(*ino).has_pages).collect()
+    }
+
+    /// Whether the first `size` bytes may have stores, if the kernel has ever had pages of the file.
+    pub fn may_have_stores(&self, ino: InodeId, size: u64) -> bool {
+        self.twins.is_mappable(ino) && !self.twins.is_emptied(ino, size)
+    }
+
+    pub fn has_twin(&self, ino: InodeId, offset: u64) -> bool {
+        self.twins.has_twin(ino, offset)
+    }
+
+    pub fn writebacks(&self) -> &WritebackQueue {
+        &self.writebacks
+    }
+
+    pub fn barriers(&self) -> &Barriers {
+        &self.barriers
+    }
+
+    /// The number of writebacks that have failed.
+    pub fn lost_writebacks(&self) -> u64 {
+        self.space.lost()
+    }
+
+    /// The file in which the request releases or downgrades an exclusive lock.
+    pub fn unlocked_file(&self, request: &Request) -> Option<InodeId> {
+        self.locks.released_by(request)
+    }
+}

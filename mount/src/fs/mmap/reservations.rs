@@ -30,7 +30,7 @@ use dfs_proto::types::{ByteRange, InodeId};
 use crate::fs::mmap::barriers::parts_around;
 use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::page_bitmap::{GROUP_PAGES, Pages, contains, set};
-use crate::fs::request_state::{RequestState, RequestStates};
+use crate::fs::mmap::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
 /// A thread that has not blocked yet is probed again, this many times. After that, its read counts

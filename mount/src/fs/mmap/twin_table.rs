@@ -1,4 +1,4 @@
-//! Stores the [shadow copies](super::shadow_pages) of pages, and chooses which to evict.
+//! Stores the [twins](super::twins), and chooses which to evict.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::codec;
 
 pub(super) const PAGE_BYTES: usize = 4096;
-/// The memory that a copy takes in the tables. A page of zeros takes no more.
+/// The memory that a twin takes in the tables. A page of zeros takes no more.
 const ENTRY_BYTES: usize = 192;
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
@@ -19,17 +19,17 @@ type EncodedPage = (PageKey, Bytes, Vec<bool>);
 
 /// A page as the kernel last read or wrote it. Bytes beyond the end of `bytes` are zeros.
 #[derive(Debug)]
-pub(super) struct ShadowPage {
-    /// Newer copies have higher values.
+pub(super) struct Twin {
+    /// Newer twins have higher values.
     pub sequence: u64,
     pub bytes: Cow<'static, [u8]>,
     /// Which bytes have been beyond the kernel's size since they last changed. Empty if none has.
     pub beyond_size: Vec<bool>,
 }
 
-impl ShadowPage {
+impl Twin {
     /// The bytes from `start` on, to compare with `new`. Zeroed padding does not count as a change.
-    pub fn twin(&self, start: usize, new: &[u8]) -> Vec<u8> {
+    pub fn to_compare(&self, start: usize, new: &[u8]) -> Vec<u8> {
         let mut twin = self.bytes.get(start..).unwrap_or_default().to_vec();
         twin.resize(new.len(), 0);
         for (at, is_beyond) in self.beyond_size.iter().skip(start).take(new.len()).enumerate() {
@@ -52,9 +52,9 @@ impl ShadowPage {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ShadowTable {
-    pages: BTreeMap<PageKey, ShadowPage>,
-    /// The pages that have not been chosen for eviction, by [`ShadowPage::sequence`].
+pub(super) struct TwinTable {
+    pages: BTreeMap<PageKey, Twin>,
+    /// The pages that have not been chosen for eviction, by [`Twin::sequence`].
     kept: BTreeMap<u64, PageKey>,
     /// The memory of `pages`, and of those in `kept`.
     memory: usize,
@@ -62,7 +62,7 @@ pub(super) struct ShadowTable {
     last_sequence: u64,
 }
 
-impl ShadowTable {
+impl TwinTable {
     pub fn memory(&self) -> usize {
         self.memory
     }
@@ -75,16 +75,16 @@ impl ShadowTable {
         self.last_sequence
     }
 
-    pub fn get(&self, key: PageKey) -> Option<&ShadowPage> {
+    pub fn get(&self, key: PageKey) -> Option<&Twin> {
         self.pages.get(&key)
     }
 
-    /// The copies that contain any of these bytes.
+    /// The twins that contain any of these bytes.
     pub fn range(
         &self,
         ino: InodeId,
         bytes: Range<u64>,
-    ) -> impl Iterator<Item = (&PageKey, &ShadowPage)> {
+    ) -> impl Iterator<Item = (&PageKey, &Twin)> {
         let page = PAGE_BYTES as u64;
         self.pages.range((ino, bytes.start / page)..(ino, bytes.end.div_ceil(page)))
     }
@@ -96,17 +96,17 @@ impl ShadowTable {
     pub fn insert(&mut self, key: PageKey, bytes: &[u8]) {
         let zeros = &ZEROS[..bytes.len()];
         let bytes = if bytes == zeros { Cow::Borrowed(zeros) } else { Cow::Owned(bytes.to_vec()) };
-        self.add(key, ShadowPage { sequence: 0, bytes, beyond_size: Vec::new() });
+        self.add(key, Twin { sequence: 0, bytes, beyond_size: Vec::new() });
     }
 
-    /// Makes the copy the newest, which cancels its eviction.
+    /// Makes the twin the newest, which cancels its eviction.
     pub fn renew(&mut self, key: PageKey) {
         if let Some(page) = self.remove(key) {
             self.add(key, page);
         }
     }
 
-    pub fn change(&mut self, key: PageKey, change: impl FnOnce(&mut ShadowPage)) {
+    pub fn change(&mut self, key: PageKey, change: impl FnOnce(&mut Twin)) {
         let Some(page) = self.pages.get_mut(&key) else { return };
         let before = page.memory();
         change(page);
@@ -117,20 +117,20 @@ impl ShadowTable {
         }
     }
 
-    pub fn remove(&mut self, key: PageKey) -> Option<ShadowPage> {
+    pub fn remove(&mut self, key: PageKey) -> Option<Twin> {
         let page = self.pages.remove(&key)?;
         self.uncount(&page);
         Some(page)
     }
 
-    /// Chooses the oldest copy for eviction. It stays in the table until it is removed.
+    /// Chooses the oldest twin for eviction. It stays in the table until it is removed.
     pub fn choose_oldest(&mut self) -> Option<PageKey> {
         let (_, key) = self.kept.pop_first()?;
         self.kept_memory -= self.pages[&key].memory();
         Some(key)
     }
 
-    /// Encodes the copies that are newer than `sequence`. Other releases read this format.
+    /// Encodes the twins that are newer than `sequence`. Other releases read this format.
     pub fn encode_since(&self, sequence: u64) -> Vec<u8> {
         let newer = self.pages.iter().filter(|(_, page)| page.sequence > sequence);
         let encoded: Vec<EncodedPage> = newer
@@ -146,19 +146,19 @@ impl ShadowTable {
         };
 
         for (key, bytes, beyond_size) in pages.into_iter().filter(|(key, ..)| is_wanted(key.0)) {
-            self.add(key, ShadowPage { sequence: 0, bytes: bytes.to_vec().into(), beyond_size });
+            self.add(key, Twin { sequence: 0, bytes: bytes.to_vec().into(), beyond_size });
         }
         true
     }
 
     pub fn check_invariants(&self, is_mappable: impl Fn(InodeId) -> bool) {
         assert!(self.pages.keys().all(|(ino, _)| is_mappable(*ino)));
-        assert_eq!(self.memory, self.pages.values().map(ShadowPage::memory).sum::<usize>());
+        assert_eq!(self.memory, self.pages.values().map(Twin::memory).sum::<usize>());
         assert!(self.kept.len() <= self.pages.len());
         assert_eq!(self.kept.len() == self.pages.len(), self.kept_memory == self.memory);
     }
 
-    fn add(&mut self, key: PageKey, mut page: ShadowPage) {
+    fn add(&mut self, key: PageKey, mut page: Twin) {
         self.last_sequence += 1;
         page.sequence = self.last_sequence;
         self.memory += page.memory();
@@ -169,7 +169,7 @@ impl ShadowTable {
         }
     }
 
-    fn uncount(&mut self, page: &ShadowPage) {
+    fn uncount(&mut self, page: &Twin) {
         self.memory -= page.memory();
         if self.kept.remove(&page.sequence).is_some() {
             self.kept_memory -= page.memory();

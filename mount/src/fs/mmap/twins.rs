@@ -1,5 +1,6 @@
-//! Diffs written-back pages against shadow copies, so that only the bytes modified through a shared
-//! mapping are written. Distributed shared memory systems call this twinning and diffing.
+//! Keeps a *twin* of each page that the kernel caches: a copy from before any store. A writeback is
+//! compared with it, and only the bytes that differ are written. Distributed shared memory systems
+//! call this twinning and diffing.
 //!
 //! The kernel writes back whole pages, including bytes that the application never touched. If those
 //! bytes have changed in the file since the page was read, the writeback would overwrite them with
@@ -11,13 +12,11 @@
 //!   for `O_WRONLY`, `O_APPEND` and `O_DIRECT`. The affected pages are dropped before and after
 //!   a direct write, but in between a page fault can reread the old data.
 //!
-//! In both cases, while the file is open for reading and writing, the mount stores a shadow copy of
-//! each page that the kernel reads. Pages without one are dropped before either case begins; see
-//! `fs/evictions.rs`.
+//! Pages need no twins while neither can happen; see [`super::pages`].
 //!
 //! Storing small integers changes only some bytes of each, which leaves hundreds of runs per page.
-//! Such pages go to the client together with their shadow copies, and it merges the changes into
-//! the file in one write; see `Diff::writes`.
+//! Such pages go to the client together with their twins, and it merges the changes into the file
+//! in one write; see `Diff::writes`.
 //!
 //! # Bytes beyond the kernel's size
 //!
@@ -37,9 +36,8 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
 use super::diff::Diff;
-use super::exclusive_locks::ExclusiveLocks;
-use super::shadow_table::{PAGE_BYTES, PageKey, ShadowTable};
-use crate::fs::request_state::PageChange;
+use super::request_state::PageChange;
+use super::twin_table::{PAGE_BYTES, PageKey, TwinTable};
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
 
 /// The file and open flags of a handle that is open for writing.
@@ -51,38 +49,36 @@ struct WritableFile {
     is_flushed: bool,
 }
 
-/// Shadow copies that can be discarded once the kernel has dropped their pages.
+/// Twins that can be discarded once the kernel has dropped their pages.
 #[derive(Debug)]
 pub(crate) struct Eviction {
     pub ino: InodeId,
     pub bytes: Range<u64>,
-    /// Later copies may belong to pages that the kernel has read again.
+    /// Later twins may belong to pages that the kernel has read again.
     last_sequence: u64,
 }
 
-/// The shadow pages, and the open files that may need them.
+/// The twins, and the open files that may need them.
 #[derive(Debug, Default)]
-pub struct ShadowPages {
+pub struct Twins {
     /// Handles open for writing. Only these can back a writable shared mapping.
     writable: BTreeMap<Handle, WritableFile>,
     /// The same handles, by inode.
     files: BTreeMap<InodeId, BTreeSet<Handle>>,
-    /// Mappable files that may have cached pages without a shadow copy.
-    unshadowed: BTreeSet<InodeId>,
-    /// The files whose pages without a shadow copy are being dropped, by the ID of the drain.
+    /// Mappable files that may have cached pages without a twin.
+    incomplete: BTreeSet<InodeId>,
+    /// The files whose pages without a twin are being dropped, by the ID of the drain.
     dropping: BTreeMap<u64, InodeId>,
-    /// Files open for writing whose pages have been used since [`Self::on_clean`].
+    /// Mappable files whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
-    /// Files open for writing that have had no pages before this offset since they were punched or
-    /// truncated.
+    /// Mappable files that have had no pages before this offset since they were punched or truncated.
     emptied: BTreeMap<InodeId, u64>,
     /// The pages for [`Self::take_zeroed`].
     zeroed: BTreeSet<(InodeId, u64)>,
-    shadows: ShadowTable,
-    pub(crate) locks: ExclusiveLocks,
+    table: TwinTable,
 }
 
-impl ShadowPages {
+impl Twins {
     /// Whether the file is open for writing.
     pub fn is_writable(&self, ino: InodeId) -> bool {
         self.files.contains_key(&ino)
@@ -116,19 +112,19 @@ impl ShadowPages {
         self.writable.get(&handle).map(|file| file.mode)
     }
 
-    /// Whether the file may have cached pages without a shadow copy that no drain is dropping.
-    pub fn has_unshadowed(&self, ino: InodeId) -> bool {
-        self.unshadowed.contains(&ino)
+    /// Whether the file may have cached pages without a twin that no drain is dropping.
+    pub(crate) fn lacks_twins(&self, ino: InodeId) -> bool {
+        self.incomplete.contains(&ino)
     }
 
-    /// Like [`Self::has_unshadowed`], including the pages that are being dropped.
-    pub(crate) fn may_have_unshadowed(&self, ino: InodeId) -> bool {
-        self.has_unshadowed(ino) || self.dropping.values().any(|file| *file == ino)
+    /// Like [`Self::lacks_twins`], including the pages that are being dropped.
+    pub(crate) fn may_lack_twins(&self, ino: InodeId) -> bool {
+        self.lacks_twins(ino) || self.dropping.values().any(|file| *file == ino)
     }
 
-    /// Called when the drain `id` begins to drop all pages of the file that lack a shadow copy.
+    /// Called when the drain `id` begins to drop all pages of the file that lack a twin.
     pub(crate) fn on_drain(&mut self, id: u64, ino: InodeId) {
-        if self.unshadowed.remove(&ino) {
+        if self.incomplete.remove(&ino) {
             self.dropping.insert(id, ino);
         }
     }
@@ -138,40 +134,40 @@ impl ShadowPages {
     }
 
     pub(crate) fn memory(&self) -> usize {
-        self.shadows.memory()
+        self.table.memory()
     }
 
-    pub(crate) fn has_shadow(&self, ino: InodeId, offset: u64) -> bool {
-        self.shadows.get((ino, offset / PAGE_BYTES as u64)).is_some()
+    pub(crate) fn has_twin(&self, ino: InodeId, offset: u64) -> bool {
+        self.table.get((ino, offset / PAGE_BYTES as u64)).is_some()
     }
 
     pub(crate) fn last_sequence(&self) -> u64 {
-        self.shadows.last_sequence()
+        self.table.last_sequence()
     }
 
-    /// Encodes the copies that are newer than `sequence`, for [`Self::inherit`].
+    /// Encodes the twins that are newer than `sequence`, for [`Self::inherit`].
     pub(crate) fn encode_since(&self, sequence: u64) -> Vec<u8> {
-        self.shadows.encode_since(sequence)
+        self.table.encode_since(sequence)
     }
 
-    /// Takes over the copies of all pages of the open files from the previous process.
+    /// Takes over the twins of all pages of the open files from the previous process.
     pub(crate) fn inherit(&mut self, encoded: &[u8]) {
         let files = BTreeSet::from_iter(self.mappable_files());
-        if self.shadows.load(encoded, |ino| files.contains(&ino)) {
-            self.unshadowed.clear();
+        if self.table.load(encoded, |ino| files.contains(&ino)) {
+            self.incomplete.clear();
         }
     }
 
-    /// If the copies exceed `budget`, chooses the oldest quarter for eviction.
+    /// If the twins exceed `budget`, chooses the oldest quarter for eviction.
     pub(crate) fn evict(&mut self, budget: usize) -> Vec<Eviction> {
-        if self.shadows.kept_memory() <= budget {
+        if self.table.kept_memory() <= budget {
             return Vec::new();
         }
 
         let mut evictions = BTreeMap::new();
-        let last_sequence = self.shadows.last_sequence();
-        while self.shadows.kept_memory() > budget / 4 * 3
-            && let Some((ino, page)) = self.shadows.choose_oldest()
+        let last_sequence = self.table.last_sequence();
+        while self.table.kept_memory() > budget / 4 * 3
+            && let Some((ino, page)) = self.table.choose_oldest()
         {
             let bytes = page * PAGE_BYTES as u64..(page + 1) * PAGE_BYTES as u64;
             let new = Eviction { ino, bytes: bytes.clone(), last_sequence };
@@ -183,9 +179,9 @@ impl ShadowPages {
 
     /// Called when the kernel has dropped the pages, and their writebacks have arrived.
     pub(crate) fn on_evicted(&mut self, Eviction { ino, bytes, last_sequence }: Eviction) {
-        let old = self.shadows.range(ino, bytes).filter(|(_, it)| it.sequence <= last_sequence);
+        let old = self.table.range(ino, bytes).filter(|(_, it)| it.sequence <= last_sequence);
         for key in Vec::from_iter(old.map(|(key, _)| *key)) {
-            self.shadows.remove(key);
+            self.table.remove(key);
         }
     }
 
@@ -196,7 +192,7 @@ impl ShadowPages {
 
     /// Called when the kernel has written back and dropped all pages of the file.
     pub fn on_write_back(&mut self, ino: InodeId) {
-        self.unshadowed.remove(&ino);
+        self.incomplete.remove(&ino);
     }
 
     /// The files open for writing that may have dirty pages.
@@ -212,6 +208,10 @@ impl ShadowPages {
     /// Whether the kernel has discarded the pages of the first `size` bytes, and added none since.
     pub(crate) fn is_emptied(&self, ino: InodeId, size: u64) -> bool {
         self.emptied.get(&ino).is_some_and(|end| size <= *end)
+    }
+
+    pub(crate) fn has_zeroed(&self) -> bool {
+        !self.zeroed.is_empty()
     }
 
     /// Returns a page whose data the kernel may have replaced with zeros. It must be dropped.
@@ -243,11 +243,10 @@ impl ShadowPages {
             }
             Request::Read { ino, range, paged: true, .. } if self.is_mappable(*ino) => {
                 self.used.insert(*ino);
-                // The kernel is rereading these pages, so the pages' existing shadow copies are
-                // obsolete.
-                self.discard_shadows(*ino, range.offset..range.end());
-                if !self.needs_shadows(*ino, has_write_delegation) {
-                    self.unshadowed.insert(*ino);
+                // The kernel is rereading these pages, so their twins are obsolete.
+                self.discard_twins(*ino, range.offset..range.end());
+                if !self.needs_twins(*ino, has_write_delegation) {
+                    self.incomplete.insert(*ino);
                     return None;
                 }
                 PageChange::Read(*ino, *range)
@@ -258,15 +257,15 @@ impl ShadowPages {
                     self.used.insert(*ino);
                 }
                 // If write(2) covers a whole page, the kernel caches that page without sending a
-                // READ, so the shadow copy has to come from the written data.
+                // READ, so the twin has to come from the written data.
                 let mut cached = is_call && bytes.len() >= PAGE_BYTES;
-                if cached && !self.needs_shadows(*ino, has_write_delegation) {
-                    self.unshadowed.insert(*ino);
+                if cached && !self.needs_twins(*ino, has_write_delegation) {
+                    self.incomplete.insert(*ino);
                     cached = false;
                 }
                 if cached {
                     self.add_written_pages(*ino, *offset, bytes);
-                } else if !self.has_shadows(*ino) {
+                } else if !self.has_twins(*ino) {
                     return None;
                 }
                 if *kind == WriteKind::Mapped {
@@ -276,10 +275,10 @@ impl ShadowPages {
                 }
                 // Not at the reply: until then, a writeback can zero the bytes of a write again.
                 for (key, start, part) in split_into_pages(*ino, *offset, bytes) {
-                    self.shadows.change(key, |shadow| {
-                        let marks = shadow.beyond_size.iter_mut().enumerate().skip(start);
+                    self.table.change(key, |twin| {
+                        let marks = twin.beyond_size.iter_mut().enumerate().skip(start);
                         for ((index, is_beyond), new) in marks.zip(&bytes[part]) {
-                            let is_same = shadow.bytes.get(index).unwrap_or(&0) == new;
+                            let is_same = twin.bytes.get(index).unwrap_or(&0) == new;
                             *is_beyond &= *kind == WriteKind::Mapped && (is_same || *new == 0);
                         }
                     });
@@ -305,18 +304,18 @@ impl ShadowPages {
     fn add_written_pages(&mut self, ino: InodeId, offset: u64, bytes: &Bytes) {
         let pages = split_into_pages(ino, offset, bytes);
         for (key, _, part) in pages.filter(|(.., part)| part.len() == PAGE_BYTES) {
-            match self.shadows.get(key) {
+            match self.table.get(key) {
                 // The write may have replaced a page that an eviction has dropped.
-                Some(_) => self.shadows.renew(key),
-                None => self.shadows.insert(key, &bytes[part]),
+                Some(_) => self.table.renew(key),
+                None => self.table.insert(key, &bytes[part]),
             }
         }
     }
 
-    /// The shadow copies in the range, one after another.
+    /// The twins in the range, one after another.
     pub(crate) fn contents(&self, ino: InodeId, bytes: Range<u64>) -> Vec<u8> {
-        let shadows = self.shadows.range(ino, bytes);
-        Vec::from_iter(shadows.map(|(_, shadow)| &shadow.bytes[..])).concat()
+        let twins = self.table.range(ino, bytes);
+        Vec::from_iter(twins.map(|(_, twin)| &twin.bytes[..])).concat()
     }
 
     /// Records that the kernel's size is `bytes.start`, for the pages up to `bytes.end`.
@@ -325,12 +324,12 @@ impl ShadowPages {
             return;
         }
 
-        for key in self.shadows.keys(ino, bytes.clone()) {
-            self.shadows.change(key, |shadow| {
+        for key in self.table.keys(ino, bytes.clone()) {
+            self.table.change(key, |twin| {
                 let start = bytes.start.saturating_sub(key.1 * PAGE_BYTES as u64) as usize;
-                shadow.beyond_size.resize(PAGE_BYTES, false);
-                shadow.beyond_size[start..].fill(true);
-                self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
+                twin.beyond_size.resize(PAGE_BYTES, false);
+                twin.beyond_size[start..].fill(true);
+                self.zeroed.extend(twin.may_be_zeroed().then_some(key));
             });
         }
     }
@@ -350,7 +349,7 @@ impl ShadowPages {
                     let from = (page * PAGE_BYTES).min(bytes.len());
                     let to = (from + PAGE_BYTES).min(bytes.len());
                     let page_index = range.offset / PAGE_BYTES as u64 + page as u64;
-                    self.shadows.insert((ino, page_index), &bytes[from..to]);
+                    self.table.insert((ino, page_index), &bytes[from..to]);
                 }
             }
             (Some(PageChange::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
@@ -361,14 +360,14 @@ impl ShadowPages {
             }
             (Some(PageChange::Written { ino, offset, bytes, .. }), Reply::Written(_)) => {
                 for (key, offset_in_page, part) in split_into_pages(ino, offset, &bytes) {
-                    self.shadows.change(key, |shadow| {
+                    self.table.change(key, |twin| {
                         let (new, end) = (&bytes[part.clone()], offset_in_page + part.len());
-                        if shadow.bytes.get(offset_in_page..end) != Some(new) {
-                            let copy = shadow.bytes.to_mut();
+                        if twin.bytes.get(offset_in_page..end) != Some(new) {
+                            let copy = twin.bytes.to_mut();
                             copy.resize(copy.len().max(end), 0);
                             copy[offset_in_page..end].copy_from_slice(new);
                         }
-                        self.zeroed.extend(shadow.may_be_zeroed().then_some(key));
+                        self.zeroed.extend(twin.may_be_zeroed().then_some(key));
                     });
                 }
             }
@@ -376,16 +375,16 @@ impl ShadowPages {
         }
     }
 
-    /// Compares written-back data with the shadow copies; see [`Diff::changed_pages`].
+    /// Compares written-back data with the twins; see [`Diff::changed_pages`].
     pub(crate) fn changed_pages(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<Diff> {
         Diff::plain((offset, bytes.clone())).changed_pages(|offset, new| {
-            let shadow = self.shadows.get((ino, offset / PAGE_BYTES as u64))?;
-            Some(shadow.twin(offset as usize % PAGE_BYTES, new))
+            let twin = self.table.get((ino, offset / PAGE_BYTES as u64))?;
+            Some(twin.to_compare(offset as usize % PAGE_BYTES, new))
         })
     }
 
-    /// Diffs written-back data against the shadow pages, and returns the modified ranges with their
-    /// file offsets. Pages without a shadow copy are returned in full.
+    /// Diffs written-back data against the twins, and returns the modified ranges with their
+    /// file offsets. Pages without a twin are returned in full.
     pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
         let pages = self.changed_pages(ino, offset, bytes);
         pages.iter().flat_map(Diff::runs).map(|run| (run.offset, run.bytes)).collect()
@@ -393,18 +392,18 @@ impl ShadowPages {
 
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
-        self.shadows.check_invariants(|ino| self.is_mappable(ino));
+        self.table.check_invariants(|ino| self.is_mappable(ino));
         assert_eq!(self.writable.len(), self.files.values().map(BTreeSet::len).sum::<usize>());
-        assert!(self.unshadowed.iter().all(|ino| self.is_mappable(*ino)));
+        assert!(self.incomplete.iter().all(|ino| self.is_mappable(*ino)));
     }
 
-    fn has_shadows(&self, ino: InodeId) -> bool {
-        self.shadows.range(ino, 0..u64::MAX).next().is_some()
+    fn has_twins(&self, ino: InodeId) -> bool {
+        self.table.range(ino, 0..u64::MAX).next().is_some()
     }
 
     /// Whether the file can change underneath the page cache, through another mount or local direct
     /// I/O.
-    fn needs_shadows(&self, ino: InodeId, has_write_delegation: impl Fn(InodeId) -> bool) -> bool {
+    fn needs_twins(&self, ino: InodeId, has_write_delegation: impl Fn(InodeId) -> bool) -> bool {
         !has_write_delegation(ino) || self.has_mapping_and_direct_writer(ino)
     }
 
@@ -417,7 +416,7 @@ impl ShadowPages {
     pub(crate) fn open(&mut self, handle: Handle, ino: Option<InodeId>, mode: OpenMode) {
         let Some(ino) = ino else { return };
         if mode.read && !self.is_mappable(ino) {
-            self.unshadowed.insert(ino);
+            self.incomplete.insert(ino);
         }
         if mode.read {
             self.used.insert(ino);
@@ -427,8 +426,8 @@ impl ShadowPages {
         self.files.entry(ino).or_default().insert(handle);
     }
 
-    /// Removes a released handle, and discards the file's shadow copies if this was the last
-    /// mappable handle. No writeback can still need the shadow copies, because the kernel releases
+    /// Removes a released handle, and discards the file's twins if this was the last
+    /// mappable handle. No writeback can still need the twins, because the kernel releases
     /// a handle only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
         let Some(WritableFile { ino, .. }) = self.writable.remove(&handle) else { return };
@@ -439,28 +438,28 @@ impl ShadowPages {
         }
 
         if !self.is_mappable(ino) {
-            self.unshadowed.remove(&ino);
+            self.incomplete.remove(&ino);
             self.used.remove(&ino);
             self.emptied.remove(&ino);
-            self.discard_shadows(ino, 0..u64::MAX);
+            self.discard_twins(ino, 0..u64::MAX);
         }
     }
 
     fn zero(&mut self, ino: InodeId, range: Range<u64>) {
-        for key in self.shadows.keys(ino, range.clone()) {
-            self.shadows.change(key, |shadow| {
-                let (start, length) = (key.1 * PAGE_BYTES as u64, shadow.bytes.len() as u64);
+        for key in self.table.keys(ino, range.clone()) {
+            self.table.change(key, |twin| {
+                let (start, length) = (key.1 * PAGE_BYTES as u64, twin.bytes.len() as u64);
                 let clamp = |offset: u64| offset.saturating_sub(start).min(length) as usize;
-                if let Cow::Owned(bytes) = &mut shadow.bytes {
+                if let Cow::Owned(bytes) = &mut twin.bytes {
                     bytes[clamp(range.start)..clamp(range.end)].fill(0);
                 }
             });
         }
     }
 
-    fn discard_shadows(&mut self, ino: InodeId, bytes: Range<u64>) {
-        for key in self.shadows.keys(ino, bytes) {
-            self.shadows.remove(key);
+    fn discard_twins(&mut self, ino: InodeId, bytes: Range<u64>) {
+        for key in self.table.keys(ino, bytes) {
+            self.table.remove(key);
         }
     }
 }
@@ -489,17 +488,17 @@ mod tests {
     const INO: InodeId = InodeId(5);
     const HANDLE: Handle = Handle(1);
 
-    fn opened() -> ShadowPages {
-        let mut shadows = ShadowPages::default();
+    fn opened() -> Twins {
+        let mut twins = Twins::default();
         let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
-        let change = shadows.on_request(&Request::Open { ino: INO, mode }, |_| false);
-        shadows.on_reply(change, &Reply::Opened(HANDLE));
-        assert!(shadows.is_writable(INO));
-        shadows
+        let change = twins.on_request(&Request::Open { ino: INO, mode }, |_| false);
+        twins.on_reply(change, &Reply::Opened(HANDLE));
+        assert!(twins.is_writable(INO));
+        twins
     }
 
     fn read(
-        shadows: &mut ShadowPages,
+        twins: &mut Twins,
         offset: u64,
         length: u64,
         bytes: Vec<u8>,
@@ -507,14 +506,14 @@ mod tests {
     ) {
         let range = ByteRange { offset, length };
         let request = Request::Read { ino: INO, handle: HANDLE, range, paged: true };
-        let change = shadows.on_request(&request, |_| has_write_delegation);
-        shadows.on_reply(change, &Reply::Bytes(bytes.into()));
-        shadows.check_invariants();
+        let change = twins.on_request(&request, |_| has_write_delegation);
+        twins.on_reply(change, &Reply::Bytes(bytes.into()));
+        twins.check_invariants();
     }
 
-    fn changed(shadows: &mut ShadowPages, offset: u64, bytes: Vec<u8>) -> Vec<(u64, Vec<u8>)> {
+    fn changed(twins: &mut Twins, offset: u64, bytes: Vec<u8>) -> Vec<(u64, Vec<u8>)> {
         let bytes = Bytes::from(bytes);
-        let parts = shadows.changed(INO, offset, &bytes);
+        let parts = twins.changed(INO, offset, &bytes);
         let request = Request::Write {
             ino: INO,
             handle: HANDLE,
@@ -523,142 +522,142 @@ mod tests {
             kind: WriteKind::Mapped,
             sync: false,
         };
-        let change = shadows.on_request(&request, |_| false);
-        shadows.on_reply(change, &Reply::Written(1));
-        shadows.check_invariants();
+        let change = twins.on_request(&request, |_| false);
+        twins.on_reply(change, &Reply::Written(1));
+        twins.check_invariants();
         parts.into_iter().map(|(offset, bytes)| (offset, bytes.to_vec())).collect()
     }
 
     #[test]
     fn only_changed_bytes_are_written() {
-        let mut shadows = opened();
+        let mut twins = opened();
         // The file ends inside the second page.
-        read(&mut shadows, 4096, 8192, vec![7; 5000], false);
+        read(&mut twins, 4096, 8192, vec![7; 5000], false);
         let mut pages = vec![7; 5000];
         pages.resize(8192, 0);
-        assert_eq!(changed(&mut shadows, 4096, pages.clone()), []);
+        assert_eq!(changed(&mut twins, 4096, pages.clone()), []);
         (pages[11], pages[16], pages[6000]) = (1, 2, 3);
         let expected = [(4107, vec![1]), (4112, vec![2]), (10096, vec![3])];
-        assert_eq!(changed(&mut shadows, 4096, pages.clone()), expected);
+        assert_eq!(changed(&mut twins, 4096, pages.clone()), expected);
         assert_eq!(
-            changed(&mut shadows, 4096, pages.clone()),
+            changed(&mut twins, 4096, pages.clone()),
             [],
-            "the first writeback updated the shadow copies"
+            "the first writeback updated the twins"
         );
         pages[4095..4097].fill(9);
-        assert_eq!(changed(&mut shadows, 4096, pages), [(8191, vec![9, 9])]);
+        assert_eq!(changed(&mut twins, 4096, pages), [(8191, vec![9, 9])]);
     }
 
     #[test]
     fn zeros_beyond_the_size_of_an_earlier_writeback_are_not_stores() {
-        let mut shadows = opened();
+        let mut twins = opened();
         // The page is read with an appended record, while the kernel's size is still 10.
-        read(&mut shadows, 0, 4096, vec![7; 20], false);
+        read(&mut twins, 0, 4096, vec![7; 20], false);
         let mut page = vec![7; 10];
         page[0] = 1;
-        assert_eq!(changed(&mut shadows, 0, page.clone()), [(0, vec![1])]);
+        assert_eq!(changed(&mut twins, 0, page.clone()), [(0, vec![1])]);
         page.resize(20, 0);
         (page[0], page[19]) = (0, 2);
-        assert_eq!(changed(&mut shadows, 0, page.clone()), [(0, vec![0]), (19, vec![2])]);
+        assert_eq!(changed(&mut twins, 0, page.clone()), [(0, vec![0]), (19, vec![2])]);
         page[19] = 0;
-        assert_eq!(changed(&mut shadows, 0, page), [(19, vec![0])]);
+        assert_eq!(changed(&mut twins, 0, page), [(19, vec![0])]);
     }
 
     #[test]
-    fn unshadowed_page_is_written_in_full() {
-        let mut shadows = opened();
-        read(&mut shadows, 0, 4096, vec![0; 4096], false);
-        assert_eq!(changed(&mut shadows, 0, vec![0; 8192]), [(4096, vec![0; 4096])]);
-        read(&mut shadows, 0, 4096, vec![1; 4096], true);
+    fn page_without_twin_is_written_in_full() {
+        let mut twins = opened();
+        read(&mut twins, 0, 4096, vec![0; 4096], false);
+        assert_eq!(changed(&mut twins, 0, vec![0; 8192]), [(4096, vec![0; 4096])]);
+        read(&mut twins, 0, 4096, vec![1; 4096], true);
         assert_eq!(
-            changed(&mut shadows, 0, vec![1; 4096]).len(),
+            changed(&mut twins, 0, vec![1; 4096]).len(),
             1,
-            "a page read under a write delegation has no shadow copy"
+            "a page read under a write delegation has no twin"
         );
-        read(&mut shadows, 0, 4096, vec![0; 4096], false);
-        shadows.on_request(&Request::Release { handle: HANDLE }, |_| false);
-        assert!(!shadows.is_writable(INO) && !shadows.has_shadows(INO));
-        shadows.check_invariants();
+        read(&mut twins, 0, 4096, vec![0; 4096], false);
+        twins.on_request(&Request::Release { handle: HANDLE }, |_| false);
+        assert!(!twins.is_writable(INO) && !twins.has_twins(INO));
+        twins.check_invariants();
     }
 
     #[test]
-    fn unshadowed_pages_are_tracked_until_writeback() {
-        let mut shadows = opened();
-        assert!(shadows.has_unshadowed(INO), "pages may have been cached before the open");
-        shadows.on_write_back(INO);
-        read(&mut shadows, 0, 4096, vec![0; 4096], false);
-        assert!(!shadows.has_unshadowed(INO));
-        read(&mut shadows, 4096, 4096, vec![0; 4096], true);
-        assert!(shadows.has_unshadowed(INO), "a read under a write delegation is not shadowed");
-        shadows.on_request(&Request::Release { handle: HANDLE }, |_| false);
-        assert!(!shadows.has_unshadowed(INO));
-        shadows.check_invariants();
+    fn pages_without_twins_are_tracked_until_writeback() {
+        let mut twins = opened();
+        assert!(twins.lacks_twins(INO), "pages may have been cached before the open");
+        twins.on_write_back(INO);
+        read(&mut twins, 0, 4096, vec![0; 4096], false);
+        assert!(!twins.lacks_twins(INO));
+        read(&mut twins, 4096, 4096, vec![0; 4096], true);
+        assert!(twins.lacks_twins(INO), "a read under a write delegation gets no twin");
+        twins.on_request(&Request::Release { handle: HANDLE }, |_| false);
+        assert!(!twins.lacks_twins(INO));
+        twins.check_invariants();
     }
 
     #[test]
     fn writeback_preserves_direct_writes() {
-        let mut shadows = ShadowPages::default();
+        let mut twins = Twins::default();
         for (token, read, direct) in [(7, true, false), (8, false, true)] {
             let mode = OpenMode { read, write: true, direct, ..OpenMode::default() };
-            let change = shadows.on_request(&Request::Open { ino: INO, mode }, |_| true);
-            shadows.on_reply(change, &Reply::Opened(Handle(token)));
+            let change = twins.on_request(&Request::Open { ino: INO, mode }, |_| true);
+            twins.on_reply(change, &Reply::Opened(Handle(token)));
         }
         // The kernel reads the page before the direct write takes effect.
-        read(&mut shadows, 0, 4096, vec![0; 4096], true);
+        read(&mut twins, 0, 4096, vec![0; 4096], true);
         let mut page = vec![0; 4096];
         page[100] = 1;
-        assert_eq!(changed(&mut shadows, 0, page), [(100, vec![1])]);
-        shadows.on_request(&Request::Release { handle: Handle(8) }, |_| true);
-        read(&mut shadows, 0, 4096, vec![0; 4096], true);
+        assert_eq!(changed(&mut twins, 0, page), [(100, vec![1])]);
+        twins.on_request(&Request::Release { handle: Handle(8) }, |_| true);
+        read(&mut twins, 0, 4096, vec![0; 4096], true);
         assert_eq!(
-            changed(&mut shadows, 0, vec![0; 4096]).len(),
+            changed(&mut twins, 0, vec![0; 4096]).len(),
             1,
-            "shadowing stops once the direct handle is closed"
+            "pages get no twins once the direct handle is closed"
         );
     }
 
     #[test]
-    fn punch_and_truncate_zero_the_shadow_page() {
+    fn punch_and_truncate_zero_the_twin() {
         let range = ByteRange { offset: 100, length: 100 };
         let punch =
             Request::Allocate { ino: INO, handle: HANDLE, range, mode: AllocateMode::Punch };
         let set = SetAttributes { size: Some(100), ..SetAttributes::default() };
         let truncate = Request::SetAttributes { ino: INO, set };
         for request in [punch, truncate] {
-            let mut shadows = opened();
-            read(&mut shadows, 0, 4096, vec![7; 200], false);
-            let change = shadows.on_request(&request, |_| false);
-            shadows.on_reply(change, &Reply::Done);
+            let mut twins = opened();
+            read(&mut twins, 0, 4096, vec![7; 200], false);
+            let change = twins.on_request(&request, |_| false);
+            twins.on_reply(change, &Reply::Done);
             let mut page = [vec![7; 100], vec![0; 3996]].concat();
             page[152..160].fill(7);
-            assert_eq!(changed(&mut shadows, 0, page), [(152, vec![7; 8])]);
+            assert_eq!(changed(&mut twins, 0, page), [(152, vec![7; 8])]);
         }
     }
 
     #[test]
     fn bytes_between_changes_are_never_written() {
-        let mut shadows = opened();
-        read(&mut shadows, 0, 1 << 20, Vec::new(), false);
-        assert_eq!(changed(&mut shadows, 0, vec![1, 0, 1, 0]), [(0, vec![1]), (2, vec![1])]);
+        let mut twins = opened();
+        read(&mut twins, 0, 1 << 20, Vec::new(), false);
+        assert_eq!(changed(&mut twins, 0, vec![1, 0, 1, 0]), [(0, vec![1]), (2, vec![1])]);
     }
 
     #[test]
-    fn a_copy_lives_as_long_as_its_page() {
-        let mut shadows = opened();
-        read(&mut shadows, 0, 4 * 4096, vec![7; 4 * 4096], false);
-        assert!(shadows.evict(shadows.memory()).is_empty());
+    fn a_twin_lives_as_long_as_its_page() {
+        let mut twins = opened();
+        read(&mut twins, 0, 4 * 4096, vec![7; 4 * 4096], false);
+        assert!(twins.evict(twins.memory()).is_empty());
 
-        let eviction = shadows.evict(shadows.memory() - 1).remove(0);
+        let eviction = twins.evict(twins.memory() - 1).remove(0);
         assert_eq!(eviction.bytes, 0..2 * 4096);
-        assert_eq!(changed(&mut shadows, 0, vec![7; 4 * 4096]), []);
+        assert_eq!(changed(&mut twins, 0, vec![7; 4 * 4096]), []);
 
-        read(&mut shadows, 4096, 4096, vec![7; 4096], false);
-        shadows.on_evicted(eviction);
-        assert_eq!(changed(&mut shadows, 0, vec![7; 4 * 4096]), [(0, vec![7; 4096])]);
+        read(&mut twins, 4096, 4096, vec![7; 4096], false);
+        twins.on_evicted(eviction);
+        assert_eq!(changed(&mut twins, 0, vec![7; 4 * 4096]), [(0, vec![7; 4096])]);
     }
 
     #[test]
-    fn a_successor_gets_the_newer_copies_in_a_stable_format() {
+    fn a_successor_gets_the_newer_twins_in_a_stable_format() {
         let (mut old, mut new) = (opened(), opened());
         read(&mut old, 0, 4096, vec![7; 4096], false);
         let sequence = old.last_sequence();
@@ -669,16 +668,16 @@ mod tests {
         assert_eq!(encoded, [&count[..], &ino, &page, &length, &[8, 9], &marks].concat());
 
         new.inherit(&encoded[..3]);
-        assert!(new.has_unshadowed(INO));
+        assert!(new.lacks_twins(INO));
         new.inherit(&encoded);
-        assert!(!new.has_unshadowed(INO));
+        assert!(!new.lacks_twins(INO));
         assert_eq!(changed(&mut new, 4096, vec![8, 1]), [(4097, vec![1])]);
     }
 
     #[test]
     fn zeros_take_little_memory() {
-        let mut shadows = opened();
-        read(&mut shadows, 0, 1 << 20, vec![0; 1 << 20], false);
-        assert!(shadows.memory() < 64 << 10);
+        let mut twins = opened();
+        read(&mut twins, 0, 1 << 20, vec![0; 1 << 20], false);
+        assert!(twins.memory() < 64 << 10);
     }
 }

@@ -1,0 +1,295 @@
+//! Makes sure that a page never outlives its [twin](super::twins).
+//!
+//! Either the mount has the twin of every page that can be stored into, or it holds the file's write
+//! delegation. So:
+//!
+//! - The first open that makes a file mappable drops the pages that were cached before it.
+//! - A twin is evicted only once the kernel has dropped its page. Reads of the file slow down if
+//!   that falls behind.
+//! - A page without a twin pins the delegation, so that it ends only with a recall or with the
+//!   session. The recall drops those pages first, and so does a direct write.
+//! - Near the limit of a quota, the leader holds a write until all delegations there are returned.
+//!   If that write blocks the recall's drain, an exclusive claim takes the delegation's place.
+//!
+//! A file that no other mount has open need not lose its pages, so the mount asks for its delegation
+//! before it would drop many.
+
+use std::time::Duration;
+
+use dfs_proto::types::{Attributes, InodeId};
+use dfs_proto::wire::internal::store_claims::EXCLUSIVE_CLAIMS_SINCE;
+
+use super::barriers::Blocked;
+use super::interface::{Action, Facts, FileFacts, WriteDelegation};
+use super::request_state::{PageChange, RequestState};
+use super::{Bug, Mappings};
+use crate::fs::kernel_cache::DrainScope;
+use crate::fs::requests::{Handle, Reply, Request, WriteKind};
+
+/// Beyond their budget, half as many twins may be waiting for eviction before reads slow down, but
+/// at least this much.
+const BACKLOG_BYTES_MIN: usize = 1 << 20;
+/// The delay of a read for each multiple of that limit. A read keeps its pages locked, so it could
+/// deadlock if it waited for the eviction itself.
+const READ_DELAY: Duration = Duration::from_millis(100);
+const READ_DELAY_MAX: Duration = Duration::from_secs(1);
+/// An open asks for the write delegation if it would drop this fraction of the budget.
+const LARGE_DROP_SHARE: usize = 8;
+
+pub(super) fn has_exclusive_claims(facts: &Facts) -> bool {
+    facts.level.is_some_and(|level| level >= EXCLUSIVE_CLAIMS_SINCE)
+}
+
+impl Mappings {
+    /// Observes which pages a request reads or changes. For a read into pages that other mounts may
+    /// have changed, returns what they held before.
+    pub fn on_request(
+        &mut self,
+        facts: &Facts,
+        token: u64,
+        thread: u32,
+        request: &Request,
+    ) -> Option<Vec<u8>> {
+        let mut state = RequestState { thread, ..RequestState::default() };
+        let mut old = None;
+        match *request {
+            Request::Write { handle, .. } if (facts.is_direct_write)(request) => {
+                self.twins.on_direct_write(handle)
+            }
+            Request::Read { ino, .. } | Request::Write { ino, .. }
+                if self.twins.is_mappable(ino) =>
+            {
+                let file = (facts.file)(ino);
+                if let Request::Read { range, paged: true, .. } = *request
+                    && file.delegation != WriteDelegation::Valid
+                {
+                    old = Some(self.twins.contents(ino, range.offset..range.end()));
+                    self.actions.push(Action::MayHaveStores);
+                }
+                state.pages = self.on_transfer(facts, ino, &file, request);
+            }
+            _ => state.pages = self.twins.on_request(request, |_| false),
+        }
+
+        let freed = self.space.on_request(&mut state, request, |ino| self.twins.is_mappable(ino));
+        self.free_space(freed);
+        self.requests.insert(token, state);
+        old
+    }
+
+    /// Observes a read or cached write of a mappable file.
+    fn on_transfer(
+        &mut self,
+        facts: &Facts,
+        ino: InodeId,
+        file: &FileFacts,
+        request: &Request,
+    ) -> Option<PageChange> {
+        if let Request::Write { kind: WriteKind::At | WriteKind::Append, .. } = request {
+            self.mark_beyond_size(ino, file, u64::MAX);
+        }
+
+        // The kernel may zero the page at an outdated size, which only a twin can tell from stores.
+        let is_size_current = file.sizes.is_none_or(|(kernel, size)| kernel >= size);
+        let is_delegated = file.delegation == WriteDelegation::Valid
+            && self.may_rely_on_delegation(facts, file)
+            && is_size_current;
+        let change = self.twins.on_request(request, |_| is_delegated);
+
+        if self.twins.lacks_twins(ino) {
+            self.pin_delegation(ino, file);
+        }
+        change
+    }
+
+    /// Observes a reply that is about to be sent. Returns the file that may have got new twins, for
+    /// [`Self::evict_twins`].
+    pub fn on_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> Option<InodeId> {
+        self.locks.on_reply(token, reply);
+        let state = self.requests.remove(&token)?;
+        if let Some(detached) = self.writebacks.get(token) {
+            let state = RequestState { written_back: Some(detached.ino), ..Default::default() };
+            self.requests.insert(token, state);
+        }
+
+        match (state.pages, reply) {
+            (change @ Some(PageChange::Read(ino, range)), _) => {
+                self.twins.on_reply(change, reply);
+                self.mark_beyond_size(ino, &(facts.file)(ino), range.end());
+                Some(ino)
+            }
+            (change @ Some(PageChange::Written { ino, .. }), _) => {
+                self.twins.on_reply(change, reply);
+                Some(ino)
+            }
+            (Some(PageChange::Opened(Some(ino), mode)), &Reply::Opened(handle))
+            | (
+                Some(PageChange::Opened(None, mode)),
+                &Reply::Created(handle, Attributes { ino, .. }),
+            ) => {
+                let is_first = mode.read && !self.twins.is_mappable(ino);
+                self.twins.open(handle, Some(ino), mode);
+                if is_first {
+                    self.on_mappable(facts, ino);
+                }
+                None
+            }
+            (change, _) => {
+                self.twins.on_reply(change, reply);
+                None
+            }
+        }
+    }
+
+    /// Called for a handle whose reply the kernel has never got.
+    pub fn discard_handle(&mut self, handle: Handle) {
+        self.twins.on_request(&Request::Release { handle }, |_| false);
+    }
+
+    /// Deals with the pages from before the file was mappable.
+    fn on_mappable(&mut self, facts: &Facts, ino: InodeId) {
+        let file = (facts.file)(ino);
+        if !file.has_pages {
+            return self.twins.on_write_back(ino);
+        }
+
+        if self.may_rely_on_delegation(facts, &file) && self.pin_delegation(ino, &file) {
+            self.actions.push(Action::MayHaveStores);
+        } else {
+            self.actions.push(Action::MarkStale { ino, bytes: 0..u64::MAX });
+            self.twins.on_write_back(ino);
+        }
+    }
+
+    /// The file whose write delegation this open should ask for, to keep its pages.
+    pub(super) fn delegation_for_open(&self, facts: &Facts, request: &Request) -> Option<InodeId> {
+        let Request::Open { ino, mode } = *request else { return None };
+        let may_keep_pages = mode.read && mode.write && !mode.direct && !mode.truncate;
+        if !may_keep_pages || self.twins.is_mappable(ino) {
+            return None;
+        }
+
+        let file = (facts.file)(ino);
+        let has_many = file.cached_bytes > (self.twin_budget / LARGE_DROP_SHARE) as u64;
+        (has_many && file.is_leased && self.may_rely_on_delegation(facts, &file)).then_some(ino)
+    }
+
+    /// Keeps the twins within their budget.
+    pub fn evict_twins(&mut self, facts: &Facts, ino: InodeId) {
+        if self.twins.memory() > self.twin_budget / 2
+            && let file = (facts.file)(ino)
+            && !file.delegation.is_held()
+            && self.may_rely_on_delegation(facts, &file)
+            && self.delegation_requests.insert(ino)
+        {
+            self.actions.push(Action::RequestDelegation(ino));
+        }
+
+        for eviction in self.twins.evict(self.twin_budget) {
+            tracing::debug!(?eviction, "dropping pages to free their twins");
+            self.actions.push(Action::Count("evicted_pages"));
+            self.delegation_requests.clear();
+            if self.injected_bug == Some(Bug::TwinsEvictedEarly) {
+                self.twins.on_evicted(eviction);
+                continue;
+            }
+
+            let scope =
+                DrainScope::Evicted { start: eviction.bytes.start, end: eviction.bytes.end };
+            let ino = eviction.ino;
+            let id = self.barriers.add(Blocked::Eviction(eviction));
+            self.actions.push(Action::Drain { id, ino, scope });
+        }
+    }
+
+    /// How long to hold a read that would add twins while too many wait for eviction.
+    pub(super) fn read_delay(&self, token: u64) -> Option<Duration> {
+        let limit = self.twin_budget + (self.twin_budget / 2).max(BACKLOG_BYTES_MIN);
+        let memory = self.twins.memory();
+        if memory < limit {
+            return None;
+        }
+
+        let Some(PageChange::Read(ino, _)) = self.requests.get(&token)?.pages else { return None };
+        let delay = READ_DELAY_MAX.min(READ_DELAY * (memory / limit) as u32);
+        self.barriers.is_evicting(ino).then_some(delay)
+    }
+
+    /// Returns whether the recall must wait for stores. If so, [`Action::Recall`] follows.
+    pub fn on_recall(&mut self, facts: &Facts, id: u64, ino: InodeId) -> bool {
+        // Only the write delegation counts, and only if it is really held. Writebacks without one
+        // can wait for another mount's recall, so waiting for them here could deadlock.
+        let has_stores = self.may_be_dirty(facts, ino) || self.writebacks.has_detached(ino);
+        if !has_stores || (facts.file)(ino).delegation != WriteDelegation::Recalled {
+            return false;
+        }
+
+        // The drain may skip the pages of reads that are held back.
+        for state in self.requests.values_mut() {
+            if let Some((_, range)) = state.read.filter(|(file, _)| *file == ino) {
+                state.pages = Some(PageChange::Read(ino, range));
+            }
+        }
+
+        let recall = Blocked::Recall { id: Some(id), ino, is_claimed: false };
+        let id = self.drain_first(ino, DrainScope::File, recall);
+        self.actions.push(Action::WatchDrain { id, ino });
+        true
+    }
+
+    /// Called when the same write has blocked a recall's drain for a while. `buffered` lists the
+    /// files whose writes may only be waiting for commits, which no quota delays.
+    pub fn on_deadlock(&mut self, facts: &Facts, id: u64, buffered: &[InodeId]) {
+        let Some(&Blocked::Recall { ino, is_claimed, .. }) = self.barriers.get(id) else { return };
+        if buffered.contains(&ino) {
+            self.actions.push(Action::WatchDrain { id, ino });
+        } else if !has_exclusive_claims(facts) {
+            // At this level, all pages under a quota have twins.
+            self.barriers.take(id).into_iter().for_each(|recall| self.proceed(facts, recall));
+        } else if !is_claimed {
+            self.request_claim(facts, ino);
+        }
+    }
+
+    /// Whether a direct write must wait until the pages without twins are gone.
+    pub(super) fn may_lack_twins(&mut self, facts: &Facts, ino: InodeId) -> bool {
+        if !(facts.file)(ino).has_pages {
+            self.twins.on_write_back(ino);
+        }
+        self.twins.is_mappable(ino) && self.twins.may_lack_twins(ino)
+    }
+
+    /// Whether stores through a mapping of the file may have yet to reach the mount.
+    pub(super) fn may_be_dirty(&self, facts: &Facts, ino: InodeId) -> bool {
+        self.twins.is_mappable(ino) && (facts.file)(ino).has_pages
+    }
+
+    /// Returns whether the write delegation is valid. If so, it will not end without a recall.
+    pub(super) fn pin_delegation(&mut self, ino: InodeId, file: &FileFacts) -> bool {
+        let is_valid = file.delegation == WriteDelegation::Valid;
+        if is_valid && !file.is_pinned {
+            self.actions.push(Action::PinDelegation(ino));
+        }
+        is_valid
+    }
+
+    /// Whether the write delegation would let the file's pages do without twins.
+    fn may_rely_on_delegation(&self, facts: &Facts, file: &FileFacts) -> bool {
+        let may_deadlock = file.is_under_quota && !has_exclusive_claims(facts);
+        self.handover_sequence.is_none() && !may_deadlock
+    }
+
+    /// Tells the twins up to `end` where the kernel's size is.
+    fn mark_beyond_size(&mut self, ino: InodeId, file: &FileFacts, end: u64) {
+        if let Some((kernel_size, _)) = file.sizes {
+            self.twins.mark_beyond_size(ino, kernel_size..end);
+        }
+    }
+
+    /// Drops the pages in which the kernel may have replaced data with zeros.
+    pub fn drop_zeroed_pages(&mut self) {
+        while let Some((ino, bytes)) = self.twins.take_zeroed() {
+            self.actions.push(Action::MarkStale { ino, bytes });
+        }
+    }
+}

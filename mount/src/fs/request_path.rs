@@ -1,0 +1,194 @@
+//! The way of a kernel request through [`Fs`], and that of its reply.
+
+use dfs_client::Call;
+use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
+use dfs_proto::status::Status;
+use dfs_proto::time::Time;
+use dfs_proto::wire::namespace::Query;
+
+use super::call_owner::CallOwner;
+use super::mmap::barriers::Pending;
+use super::request_state::{RequestState, Reread};
+use super::requests::{Context, Reply, Request};
+use super::{Fs, grant_state, max_replicas, with_leases};
+
+impl Fs {
+    /// Starts a kernel request. Exactly one reply with `token` follows.
+    pub fn on_request(&mut self, now: Time, token: u64, context: Context, mut request: Request) {
+        self.newly_blocked.clear();
+        self.readers.on_request(token, &request);
+        self.kernel_cache.clamp_copy(&mut request);
+        self.track_permission_checks(now, token, context, &request);
+        self.probe_data_version(now, &request);
+        self.track_kernel_cache(now, token, context, &request);
+        self.track_writes_and_locks(token, context, &mut request);
+        self.track_pages(now, token, context, &request);
+        self.recorder.iter_mut().for_each(|recorder| recorder.on_request(token, &request));
+
+        match self.refusal(now, context, &request) {
+            Some(status) => self.finish_request(now, token, Reply::Error(status)),
+            None => self.start_in_order(now, Pending::new(token, context, request)),
+        }
+        self.drain(now);
+    }
+
+    fn track_permission_checks(
+        &mut self,
+        now: Time,
+        token: u64,
+        context: Context,
+        request: &Request,
+    ) {
+        if self.kernel_cache.names.sees_permission_checks {
+            self.rename_races.on_request(now, token, context.pid, request);
+        }
+        if let Request::Xattr { ino, name } = request
+            && [ACCESS_ACL, DEFAULT_ACL].contains(&name.as_slice())
+        {
+            let is_leased = self.core.lifetime(*ino).is_some_and(|until| now < until);
+            self.kernel_cache.acls.on_request(*ino, is_leased);
+        }
+    }
+
+    /// Fetches a data version that the kernel cache needs before the request starts. The client then
+    /// holds a delegation, so it answers from its cache.
+    fn probe_data_version(&mut self, now: Time, request: &Request) {
+        let probed = with_leases(&self.core, now, |leases| {
+            self.kernel_cache.inode_to_probe(now, request, leases)
+        });
+        if let Some(ino) = probed {
+            self.call(now, CallOwner::Probe, Call::Query(Query::Attributes { ino }));
+            self.drain(now);
+        }
+    }
+
+    fn track_kernel_cache(&mut self, now: Time, token: u64, context: Context, request: &Request) {
+        let directory = match request {
+            Request::ReadDirectory { handle, .. } | Request::ReleaseDirectory { handle } => {
+                self.translator.listed_directory(*handle)
+            }
+            _ => None,
+        };
+        with_leases(&self.core, now, |leases| {
+            self.kernel_cache.on_request(now, token, context.pid, request, directory, leases)
+        });
+    }
+
+    fn track_writes_and_locks(&mut self, token: u64, context: Context, request: &mut Request) {
+        let mut state = RequestState { thread: context.pid, ..RequestState::default() };
+        let is_kernel_truncation =
+            self.failed_writes.on_request(&mut self.request_states, &mut state, request);
+        if is_kernel_truncation && let Request::Truncate { ino, .. } = *request {
+            // Skip the truncation and reply with the actual size.
+            self.count_safeguard("failed_writes");
+            *request = Request::GetAttributes { ino };
+        }
+
+        state.locked = grant_state::locked_inode(request);
+        if state.written.is_some() || state.locked.is_some() {
+            self.request_states.insert(token, state);
+        }
+    }
+
+    fn track_pages(&mut self, now: Time, token: u64, context: Context, request: &Request) {
+        // A write would make the kernel drop the pages.
+        if let Request::Read { ino, range, paged: true, .. } = *request
+            && !self.mappings.is_writable(ino)
+        {
+            dfs_client::internal::on_paged_read(&mut self.core, ino, range);
+        }
+        if !self.mappings.involves(request) {
+            return;
+        }
+
+        let old = self.with_mappings(now, |mappings, facts| {
+            mappings.on_request(facts, token, context.pid, request)
+        });
+        if let (Some(old), &Request::Read { ino, .. }) = (old, request) {
+            let reread = Reread { ino, context, request: request.clone(), old };
+            self.request_states.entry(token).or_default().reread = Some(reread.into());
+        }
+    }
+
+    /// The error with which the request fails before it starts.
+    fn refusal(&mut self, now: Time, context: Context, request: &Request) -> Option<Status> {
+        if self.failed_writes.is_in_doubt(now, context.pid, request) {
+            return Some(Status::SessionGone);
+        }
+        if let Some(decoy) = self.rename_races.decoy_in(request) {
+            tracing::debug!(ino = %decoy.real, "a call other than a rename has met a decoy");
+            self.kernel_cache.names.unleased.on_walked_to(decoy.real, decoy.sent);
+            // The cluster's `ENOENT` would keep Linux from repeating the call.
+            if let Request::Link { .. } = request {
+                return Some(Status::Stale);
+            }
+        }
+
+        let is_exceeded = max_replicas::is_exceeded(self.max_replicas?, request, self.core.map());
+        is_exceeded.then_some(Status::NotPermitted)
+    }
+
+    /// Called when the reply is ready. It may have to wait for a grant, or for space.
+    pub(super) fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
+        if let Some(state) = self.request_states.get_mut(&token) {
+            if let Some(ino) = state.locked.take()
+                && !matches!(reply, Reply::Error(_))
+            {
+                return self.grant(now, token, ino, reply);
+            }
+            if let Reply::Bytes(new) = &reply
+                && let Some(reread) = state.reread.take_if(|reread| reread.old != *new)
+            {
+                return self.grant_pages(now, token, reread, reply);
+            }
+        }
+
+        let is_held = self.mappings.tracks(token)
+            && self
+                .with_mappings(now, |mappings, facts| mappings.holds_reply(facts, token, &reply));
+        if !is_held {
+            self.send_reply(now, token, reply);
+        }
+    }
+
+    /// Passes the reply to the kernel cache, after `name_checks.rs` has had its turn.
+    pub(super) fn send_checked_reply(&mut self, now: Time, token: u64, reply: Reply) {
+        if let Reply::Bytes(_) = reply
+            && let Some((thread, read)) = self.kernel_cache.read_to_repeat(now, token)
+        {
+            return self.repeat_read(now, token, thread, read);
+        }
+
+        self.readers.on_reply(&mut self.core, now, token, &reply);
+        self.order.on_reply(token);
+        if let Some(state) = self.request_states.remove(&token) {
+            self.failed_writes.on_reply(&state, &reply);
+        }
+        let twinned = match self.mappings.tracks(token) {
+            true => {
+                self.with_mappings(now, |mappings, facts| mappings.on_reply(facts, token, &reply))
+            }
+            false => None,
+        };
+
+        let lookups = |ino| self.translator.lookups(ino);
+        with_leases(&self.core, now, |leases| {
+            self.kernel_cache.on_reply(now, token, reply, lookups, leases)
+        });
+        // Only now, because an eviction would block on the pages of this request.
+        if let Some(ino) = twinned {
+            self.with_mappings(now, |mappings, facts| mappings.evict_twins(facts, ino));
+        }
+    }
+
+    /// Starts a read again as if it had just arrived; see `kernel_cache/detours.rs`.
+    fn repeat_read(&mut self, now: Time, token: u64, thread: u32, read: Request) {
+        tracing::debug!(token, "repeating a read that an invalidation has skipped");
+        // Permissions were checked at the open.
+        let context = Context { uid: 0, gid: 0, pid: thread };
+
+        self.request_states.remove(&token);
+        self.track_pages(now, token, context, &read);
+        self.start_in_order(now, Pending::new(token, context, read));
+    }
+}
