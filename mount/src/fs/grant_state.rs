@@ -13,8 +13,6 @@ pub(super) struct Grant {
     pub reply: Reply,
     /// The locked or mapped file, or the directory of the new name.
     pub locked: InodeId,
-    /// For a read, the range of pages that it keeps locked.
-    pub pages: Option<(u64, u64)>,
     /// The files to bring up to date.
     pub files: Vec<InodeId>,
     /// How many of them have passed step 1.
@@ -36,7 +34,6 @@ impl Grant {
         Grant {
             reply,
             locked,
-            pages: None,
             files,
             drained: 0,
             unknown: BTreeSet::new(),

@@ -22,8 +22,7 @@
 //!
 //! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
 //! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
-//! step 3 drops just the remaining pages. So does a recall of the read's own file, because step 2
-//! or 3 may be waiting for the mount that caused it.
+//! step 3 drops just the remaining pages.
 
 use dfs_client::Call;
 use dfs_client::internal::{acquisitions, data_lifetime, has_lease, inspect_attributes};
@@ -37,7 +36,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use super::call_owner::CallOwner;
 use super::grant_state::Grant;
 use super::kernel_cache::DrainScope;
-use super::mmap::barriers::{Pending, pages_of_read, parts_around};
+use super::mmap::barriers::{Pending, parts_around};
 use super::request_state::Reread;
 use super::requests::{KernelInvalidation, Reply};
 use super::{Fs, with_leases};
@@ -70,7 +69,6 @@ impl Fs {
     fn is_idle_file(&mut self, ino: InodeId) -> bool {
         self.kernel_cache.page_use(ino).is_some_and(|it| it.is_idle)
             && !self.kernel_cache.has_pages(ino)
-            && !self.kernel_cache.is_draining(ino)
     }
 
     /// Completes a read that shows changes to mapped pages.
@@ -78,8 +76,7 @@ impl Fs {
         let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
         files.retain(|&ino| ino != read.ino && self.kernel_cache.has_pages(ino));
         let Some(delayed) = self.grants.delayed_read().filter(|_| !files.is_empty()) else {
-            let pages = pages_of_read(&read.request, read.ino);
-            let grant = Grant { drained: files.len(), pages, ..Grant::new(reply, read.ino, files) };
+            let grant = Grant { drained: files.len(), ..Grant::new(reply, read.ino, files) };
             return self.begin_grant(now, token, grant);
         };
         self.start_after(delayed, Pending::new(token, read.context, read.request.clone()));

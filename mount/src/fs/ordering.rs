@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::posix::pages::touched;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use super::Fs;
-use super::mmap::barriers::{Pending, is_close, pages_of_read};
+use super::mmap::barriers::{Pending, is_close};
 use super::requests::{Request, Token};
 
 /// Asynchronous I/O can submit any number of reads. This many of at least this size run at a time.
@@ -111,7 +112,13 @@ impl Fs {
 
     /// The ranges of a file's pages that held reads keep locked.
     pub(super) fn held_pages(&self, file: InodeId) -> BTreeSet<(u64, u64)> {
-        self.held_requests().filter_map(|pending| pages_of_read(&pending.request, file)).collect()
+        let pages = |pending: &Pending| match pending.request {
+            Request::Read { ino, range, paged: true, .. } if ino == file => {
+                Some(touched(range.offset, range.end()))
+            }
+            _ => None,
+        };
+        self.held_requests().filter_map(pages).collect()
     }
 
     /// The request whose reply this one must wait for.

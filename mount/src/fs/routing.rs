@@ -175,12 +175,6 @@ impl Fs {
                 let buffered = self.core.dirty_files();
                 self.with_mappings(now, |it, facts| it.on_deadlock(facts, id, &buffered));
             }
-            Timeout::BlockedDrain { id, ino } => {
-                let mut locked = self.held_pages(ino);
-                let grants = self.grants.by_token.values().filter(|grant| grant.locked == ino);
-                locked.extend(grants.filter_map(|grant| grant.pages));
-                self.kernel_cache.skip_pages(now, id, locked);
-            }
             Timeout::Reply { thread, ino, reply } => self.on_reply_replaced(thread, ino, reply),
         }
     }

@@ -12,7 +12,7 @@
 //! A drain that is to keep the pages makes a [`Visit::Flush`] instead. It falls back on the steps
 //! above if that fails or is slow.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::countdown::Countdown;
@@ -40,8 +40,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(50);
 /// How long a write under a quota may be in flight before it is taken to wait for a recall.
 const QUOTA_WAIT: Duration = Duration::from_millis(200);
-/// How long a recall's invalidation may write nothing back before it is checked for a deadlock.
-const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 /// How long the writebacks of other files count as progress. They may never end.
 const QUEUE_WAIT: Duration = Duration::from_secs(90);
 /// Linux chains at most two writebacks of a page to the one in flight. Further rounds would only
@@ -124,11 +122,6 @@ pub(super) struct Drain {
     countdown: Option<Countdown>,
     /// See [`Drains::watch`]: when to check next, and the oldest write at the last check.
     write_check: Option<(Time, Option<Token>)>,
-    /// See [`Drains::skip_pages`]: when to check next, the ranges that are skipped, and those that
-    /// are still to be invalidated.
-    page_check: Option<Time>,
-    skipped: BTreeSet<(u64, u64)>,
-    spans: Vec<Span>,
 }
 
 #[derive(Debug, Default)]
@@ -167,9 +160,6 @@ impl Drains {
             queued_since: None,
             countdown: Some(countdown),
             write_check: None,
-            page_check: None,
-            skipped: BTreeSet::new(),
-            spans: Vec::new(),
         };
         self.drains.insert(id, drain);
     }
@@ -179,12 +169,8 @@ impl Drains {
     /// Near the limit of a quota, the leader holds a write until all delegations there are
     /// returned, this mount's too. That write may have locked a page or the inode, or be a
     /// writeback, so the drain would wait for it.
-    pub fn watch(&mut self, now: Time, id: u64, is_under_quota: bool) {
-        let Some(drain) = self.drains.get_mut(&id) else { return };
-        drain.page_check = Some(now + LOCKED_PAGE_WAIT);
-        if is_under_quota {
-            drain.write_check = Some((now, None));
-        }
+    pub fn watch(&mut self, now: Time, id: u64) {
+        self.drains.entry(id).and_modify(|drain| drain.write_check = Some((now, None)));
     }
 
     /// Returns the watched drains that the same write has blocked since the last check.
@@ -199,45 +185,8 @@ impl Drains {
         self.drains.iter_mut().filter_map(check).collect()
     }
 
-    /// Returns the watched drains whose invalidation makes no progress, and their files.
-    pub fn take_blocked(&mut self, now: Time) -> impl Iterator<Item = (u64, InodeId)> {
-        self.drains.iter_mut().filter_map(move |(id, drain)| {
-            drain.page_check.take_if(|at| *at <= now)?;
-            let Wait::Pages(_) = drain.wait else { return None };
-            drain.page_check = Some(now + LOCKED_PAGE_WAIT);
-            (!std::mem::take(&mut drain.has_written)).then_some((*id, drain.ino))
-        })
-    }
-
-    /// Repeats the invalidation around pages that reads have `locked`, and that therefore have no
-    /// stores. Those reads may be waiting for a mount that waits for this drain.
-    pub fn skip_pages(
-        &mut self,
-        id: u64,
-        locked: BTreeSet<(u64, u64)>,
-        notifications: &mut Notifications,
-    ) {
-        let Some(drain) = self.drains.get_mut(&id) else { return };
-        if !matches!(drain.wait, Wait::Pages(_)) || locked.is_subset(&drain.skipped) {
-            return;
-        }
-        tracing::debug!(ino = %drain.ino, ?locked, "a drain skips locked pages");
-        let gaps = locked.iter().map(|&(first, end)| Span { first, end });
-        drain.spans = drain.scope.pages().around(gaps.collect());
-        let last = Notification::drop_pages(drain.ino, drain.spans.pop().unwrap_or_default());
-        (drain.wait, drain.skipped) = (Wait::Pages(notifications.send(last)), locked);
-    }
-
     pub fn is_empty(&self) -> bool {
         self.drains.is_empty()
-    }
-
-    /// Whether a drain other than an eviction is dropping pages of the file.
-    pub fn is_draining(&self, ino: InodeId) -> bool {
-        self.drains.values().any(|drain| {
-            drain.ino == ino
-                && !matches!(drain.scope, DrainScope::Stores | DrainScope::Evicted { .. })
-        })
     }
 
     pub fn is_visiting(&self, ino: InodeId) -> bool {
@@ -332,10 +281,7 @@ impl Drains {
                     requests.writebacks(drain.ino).next().is_none_or(|first| first > last)
                 }
             };
-            if is_ready && let Some(span) = drain.spans.pop() {
-                drain.wait =
-                    Wait::Pages(notifications.send(Notification::drop_pages(drain.ino, span)));
-            } else if is_ready {
+            if is_ready {
                 let is_simple =
                     !self.uses_markers || matches!(drain.scope, DrainScope::Bytes { .. });
                 let max = self.background_max.unwrap_or(BACKGROUND_MAX);
@@ -373,8 +319,7 @@ impl Drains {
             _ => drain.countdown.map(|countdown| countdown.next_check()),
         };
         let write_checks = self.drains.values().filter_map(|drain| Some(drain.write_check?.0));
-        let checks = write_checks.chain(self.drains.values().filter_map(|drain| drain.page_check));
-        self.drains.values().filter_map(deadline).chain(checks).min().unwrap_or(Time::NEVER)
+        self.drains.values().filter_map(deadline).chain(write_checks).min().unwrap_or(Time::NEVER)
     }
 }
 

@@ -89,8 +89,6 @@ pub(super) enum Timeout {
     Drain { id: u64 },
     /// The drain waits for a write that waits for the recall. It continues nevertheless.
     Deadlock { id: u64 },
-    /// The drain for a recall may be waiting for a page that a read has locked.
-    BlockedDrain { id: u64, ino: InodeId },
     /// `thread` was sent an error instead of `reply`.
     Reply { thread: u32, ino: Option<InodeId>, reply: Reply },
 }
@@ -476,21 +474,13 @@ impl KernelCache {
 
     /// Declares that the drain `id` delays a recall. See [`Drains::watch`].
     pub(super) fn on_recall_delayed(&mut self, now: Time, id: u64, ino: InodeId) {
-        self.drains.watch(now, id, self.is_under_quota(ino));
-    }
-
-    /// See [`Drains::skip_pages`].
-    pub(super) fn skip_pages(&mut self, now: Time, id: u64, locked: BTreeSet<(u64, u64)>) {
-        self.drains.skip_pages(id, locked, &mut self.notifications);
-        self.advance(now);
+        if self.is_under_quota(ino) {
+            self.drains.watch(now, id);
+        }
     }
 
     pub(super) fn can_visit(&self) -> bool {
         self.can_visit
-    }
-
-    pub(super) fn is_draining(&self, ino: InodeId) -> bool {
-        self.drains.is_draining(ino)
     }
 
     /// Whether the kernel may have dirty pages or queued writebacks, if the file is mapped.
@@ -634,8 +624,6 @@ impl KernelCache {
             self.on_invalidated(now, id);
         }
         self.timeouts.extend(self.drains.take_stalled(now).map(|id| Timeout::Drain { id }));
-        let blocked = self.drains.take_blocked(now);
-        self.timeouts.extend(blocked.map(|(id, ino)| Timeout::BlockedDrain { id, ino }));
         let deadlocked = self.drains.take_deadlocked(now, &self.requests);
         self.timeouts.extend(deadlocked.into_iter().map(|id| Timeout::Deadlock { id }));
         self.expire_held_replies(now);

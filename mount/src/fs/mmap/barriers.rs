@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::limits::FILE_BYTES_MAX;
-use dfs_proto::posix::pages::{PAGE_BYTES, touched};
+use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
@@ -92,16 +92,6 @@ pub fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInv
         first = first.max(next);
     }
     parts
-}
-
-/// The range of a file's pages that the request keeps locked, if it is a read.
-pub(crate) fn pages_of_read(request: &Request, file: InodeId) -> Option<(u64, u64)> {
-    match *request {
-        Request::Read { ino, range, paged: true, .. } if ino == file => {
-            Some(touched(range.offset, range.end()))
-        }
-        _ => None,
-    }
 }
 
 /// The active barriers.

@@ -224,13 +224,6 @@ impl Mappings {
             return false;
         }
 
-        // The drain may skip the pages of reads that are held back.
-        for state in self.requests.values_mut() {
-            if let Some((_, range)) = state.read.filter(|(file, _)| *file == ino) {
-                state.pages = Some(PageChange::Read(ino, range));
-            }
-        }
-
         let recall = Blocked::Recall { id: Some(id), ino, is_claimed: false };
         let id = self.drain_first(ino, DrainScope::File, recall);
         self.actions.push(Action::WatchDrain { id, ino });
