@@ -115,10 +115,7 @@ impl Fs {
                 let unwritten = self.translator.take_unwritten(Token(token));
                 self.with_mappings(now, |it, facts| it.on_written(facts, token, result, unwritten))
             }
-            Effect::Reply { token, mut reply } => {
-                self.mappings.apply_overlay(token, &mut reply);
-                self.finish_request(now, token, reply)
-            }
+            Effect::Reply { token, reply } => self.finish_request(now, token, reply),
             Effect::Interrupt { id } => {
                 self.core.interrupt(now, CallOwner::Translator { id }.token())
             }

@@ -123,22 +123,3 @@ fn compact(twin: Vec<u8>) -> Bytes {
     let zeros = &ZEROS[..twin.len()];
     if twin == zeros { Bytes::from_static(zeros) } else { twin.into_boxed_slice().into() }
 }
-
-/// Applies `diffs` to the file's `data` from `offset` on. Stores never extend a file.
-pub(crate) fn overlaid(offset: u64, data: Bytes, diffs: &[Diff]) -> Bytes {
-    if diffs.is_empty() {
-        return data;
-    }
-    let mut data = data.to_vec();
-    for diff in diffs {
-        let start = diff.offset.max(offset);
-        let end = diff.range().end.min(offset + data.len() as u64);
-        if start < end {
-            let part = diff.slice((start - diff.offset) as usize..(end - diff.offset) as usize);
-            for Diff { offset: at, bytes, .. } in part.runs() {
-                data[(at - offset) as usize..][..bytes.len()].copy_from_slice(&bytes);
-            }
-        }
-    }
-    data.into()
-}

@@ -48,7 +48,7 @@ pub mod shadow_pages {
     pub use super::twins::Twins as ShadowPages;
 }
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_client::{Config, InjectedBug};
@@ -60,7 +60,6 @@ use super::kernel_cache::DrainScope;
 use super::requests::{Handle, OpenMode, Request, WriteKind};
 use barriers::{Barriers, Blocked};
 use claims::Claims;
-use diff::Diff;
 use exclusive_locks::ExclusiveLocks;
 use interface::{Action, Facts, Purpose};
 use request_state::RequestStates;
@@ -97,8 +96,6 @@ pub(crate) struct Mappings {
     writebacks: WritebackQueue,
     /// How long writebacks may make no progress before they are detached.
     stall_timeout: Duration,
-    /// For reads in flight, by token: their offset, and the detached stores that they must show.
-    overlays: BTreeMap<u64, (u64, Vec<Diff>)>,
     claims: Claims,
     barriers: Barriers,
     locks: ExclusiveLocks,

@@ -45,7 +45,7 @@ impl Mappings {
             pending.undrained.extend(self.own_drain(facts, &pending.request));
         }
         if pending.undrained.is_empty() && self.awaited_by(facts, &pending.request).is_none() {
-            self.on_start(&pending);
+            self.locks.on_request(pending.token, &pending.request);
             return Some(pending);
         }
 
@@ -183,7 +183,7 @@ impl Mappings {
     pub(super) fn proceed(&mut self, facts: &Facts, blocked: Blocked) {
         match blocked {
             Blocked::Request(pending) => {
-                self.on_start(&pending);
+                self.locks.on_request(pending.token, &pending.request);
                 self.actions.push(Action::Start(pending));
             }
             Blocked::Recall { id: Some(id), ino, .. } => {
@@ -194,13 +194,6 @@ impl Mappings {
             Blocked::Space { token } => self.on_reserved_pages_dropped(facts.now, token),
             Blocked::Recall { id: None, .. } | Blocked::StaleWritebacks { .. } => {}
         }
-    }
-
-    fn on_start(&mut self, Pending { token, request, .. }: &Pending) {
-        if let Request::Read { ino, range, .. } = *request {
-            self.prepare_overlay(*token, ino, range);
-        }
-        self.locks.on_request(*token, request);
     }
 
     /// Continues the work whose wait in the mount is over. Returns whether there was any.
@@ -248,6 +241,10 @@ impl Mappings {
             Request::SetLock { ino, lock, .. } => {
                 ino == file && lock.mode != Some(LockMode::Exclusive)
             }
+            Request::Read { ino, range, .. } if ino == file => self
+                .writebacks
+                .detached(file)
+                .any(|(_, it)| it.overlaps(&(range.offset..range.end()))),
             Request::Rename { .. } => (facts.moves_file)(request, file),
             Request::Copy { from, to, .. } => from.0 == file || to.0 == file,
             Request::Write { ino, .. }

@@ -5,7 +5,7 @@
 //! exceptions:
 //!
 //! - A writeback that makes no progress is *detached*: it is answered early, so that `msync` can
-//!   fail rather than hang. Reads through this mount show its data.
+//!   fail rather than hang. Reads of its pages then wait for it.
 //! - Before Linux 6.16, `munmap` does not wait. If the descriptor was closed earlier, the writeback
 //!   is *unawaited*.
 //!
@@ -14,18 +14,17 @@
 //! are then *late*: before they are written, the file is read, and they fail if another mount has
 //! changed the same bytes.
 
-use bytes::Bytes;
 use dfs_client::Call;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, InodeId};
+use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::store_claims::STORE_CLAIMS_SINCE;
 
 use super::Mappings;
 use super::claims::Stage;
-use super::diff::{Diff, overlaid};
+use super::diff::Diff;
 use super::interface::{Action, Facts, Purpose, WriteDelegation};
 use super::pages::has_exclusive_claims;
 use super::writeback_queue::{Conditions, Cover, QueuedWriteback, State, Step};
@@ -227,20 +226,6 @@ impl Mappings {
     pub fn set_lease_epoch(&mut self, epoch: Option<u64>, is_pinned: impl Fn(InodeId) -> bool) {
         let uncovered = || self.twins.mappable_files().filter(|ino| !is_pinned(*ino)).collect();
         self.writebacks.set_lease_epoch(epoch, uncovered);
-    }
-
-    /// Remembers the detached stores that a read must show. They may be written while it runs.
-    pub(super) fn prepare_overlay(&mut self, token: u64, ino: InodeId, range: ByteRange) {
-        let diffs = self.writebacks.overlay(ino, range.offset..range.end(), token);
-        if !diffs.is_empty() {
-            self.overlays.insert(token, (range.offset, diffs));
-        }
-    }
-
-    pub fn apply_overlay(&mut self, token: u64, reply: &mut Reply) {
-        if let (Some((offset, diffs)), Reply::Bytes(data)) = (self.overlays.remove(&token), reply) {
-            *data = overlaid(offset, Bytes::clone(data), &diffs);
-        }
     }
 
     fn stall_countdown(&self, now: Time) -> Countdown {

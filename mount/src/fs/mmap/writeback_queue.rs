@@ -139,7 +139,7 @@ impl QueuedWriteback {
         ByteRange { offset: self.bytes.start, length: self.length() }
     }
 
-    fn overlaps(&self, bytes: &Range<u64>) -> bool {
+    pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
         self.bytes.start < bytes.end && bytes.start < self.bytes.end
     }
 }
@@ -240,12 +240,6 @@ impl WritebackQueue {
     pub(super) fn waiting(&self) -> Vec<u64> {
         let all = self.files.values().flat_map(|file| &file.by_token);
         all.filter(|(_, it)| !it.state.is_running()).map(|(token, _)| *token).collect()
-    }
-
-    /// The detached changes that the request `reader` must see in these bytes, oldest first.
-    pub(super) fn overlay(&self, ino: InodeId, bytes: Range<u64>, reader: u64) -> Vec<Diff> {
-        let earlier = self.detached(ino).take_while(|(token, _)| *token < reader).map(|(_, it)| it);
-        earlier.filter(|it| it.overlaps(&bytes)).flat_map(|it| it.parts.clone()).collect()
     }
 
     /// Adds a writeback. Its file counts as stalled if nothing progresses until `stall` is over.
@@ -453,8 +447,6 @@ mod tests {
         add(&mut queue, 2, 5, 0..10);
         add(&mut queue, 3, 5, 0..10);
         assert_eq!(steps(&mut queue), [(1, Step::Detach), (2, Step::Detach)], "the limit");
-        let overlay = queue.overlay(InodeId(5), 9..20, 4);
-        assert_eq!(Vec::from_iter(overlay.iter().map(|diff| diff.bytes[0])), [1, 2]);
         queue.on_deadline(Time(9));
         assert_eq!(steps(&mut queue), [(1, Step::Write)]);
     }
