@@ -16,7 +16,7 @@ use crate::fs::requests::{Context, KernelInvalidation, Request};
 /// recalls.
 const BARRIER_ID_BIT: u64 = 1 << 63;
 
-/// A request that has yet to reach the translator.
+/// A request that has yet to become client calls.
 #[derive(Debug)]
 pub struct Pending {
     pub token: u64,
@@ -76,12 +76,13 @@ impl Blocked {
 /// What a barrier waits for in the mount.
 #[derive(Debug)]
 pub enum Awaited {
-    /// Until each file's detached ones are done, up to this token.
+    /// Until each file's detached writebacks are done, up to this token.
     Detached(Vec<(InodeId, u64)>),
     /// Until this file's claim is released.
     Claim(InodeId),
-    /// Until the request for this file's write delegation is answered.
-    Delegation(InodeId),
+    /// Until the request for this file's write delegation is answered, or else this time.
+    Delegation(InodeId, Time),
+    Time(Time),
 }
 
 /// Invalidations for all of a file but the `locked` ranges of pages, on which they would block.
@@ -97,11 +98,10 @@ pub fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInv
 /// The active barriers.
 #[derive(Debug, Default)]
 pub struct Barriers {
-    /// By barrier ID. At most one per kernel request, plus one per file.
+    /// By barrier ID.
     blocked: BTreeMap<u64, Blocked>,
-    /// The barriers that wait for the writeback queue or for a time, instead of the kernel.
+    /// The barriers that do not wait for the kernel.
     awaiting: BTreeMap<u64, Awaited>,
-    timed: BTreeSet<(Time, u64)>,
     /// Number of barrier IDs allocated.
     count: u64,
 }
@@ -168,22 +168,12 @@ impl Barriers {
         self.take(id).zip(self.awaiting.remove(&id)).expect("the barrier was just found")
     }
 
-    pub fn add_timed(&mut self, blocked: Blocked, until: Time) {
-        let id = self.add(blocked);
-        self.timed.insert((until, id));
-    }
-
     pub fn next_deadline(&self) -> Time {
-        self.timed.first().map_or(Time::NEVER, |(until, _)| *until)
-    }
-
-    /// Removes a barrier from [`Barriers::add_timed`] whose time has come.
-    pub fn take_due(&mut self, now: Time) -> Option<Blocked> {
-        if now < self.next_deadline() {
-            return None;
-        }
-        let (_, id) = self.timed.pop_first()?;
-        self.take(id)
+        let deadline = |awaited: &Awaited| match *awaited {
+            Awaited::Delegation(_, until) | Awaited::Time(until) => until,
+            _ => Time::NEVER,
+        };
+        self.awaiting.values().map(deadline).min().unwrap_or(Time::NEVER)
     }
 
     /// Adds a barrier and returns its ID.
@@ -191,11 +181,6 @@ impl Barriers {
         let id = self.next_id();
         self.blocked.insert(id, blocked);
         id
-    }
-
-    /// Adds a barrier with an ID from [`Barriers::next_id`].
-    pub fn insert(&mut self, id: u64, blocked: Blocked) {
-        self.blocked.insert(id, blocked);
     }
 
     /// The requests that are held back.
@@ -231,7 +216,6 @@ impl Barriers {
         let (&id, _) = all.find(|(_, it)| matches!(it, Blocked::Request(it) if matches(it)))?;
 
         self.awaiting.remove(&id);
-        self.timed.retain(|(_, timed)| *timed != id);
         self.take(id)
     }
 

@@ -193,9 +193,6 @@ impl Mappings {
 
     pub fn on_deadline(&mut self, facts: &Facts) {
         self.writebacks.on_deadline(facts.now);
-        while let Some(read) = self.barriers.take_due(facts.now) {
-            self.resume(facts, read);
-        }
         self.probe_reads(facts.now);
     }
 

@@ -9,7 +9,8 @@
 //! - **Direct I/O comes after earlier stores,** which Linux ensures only from 6.6 on.
 //! - **`SEEK_DATA` sees stores into holes.** Otherwise `cp` would skip them.
 //!
-//! If a drain stalls, its request fails. A recall waits until the leader revokes the delegation.
+//! If a drain stalls, its request fails, except that a close still unlocks. A recall waits until
+//! the leader revokes the delegation.
 
 use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
@@ -29,14 +30,8 @@ impl Mappings {
             self.queue_writeback(facts, token, pending.request);
             return None;
         }
-        if let Some(delay) = self.read_delay(token) {
-            self.actions.push(Action::Count("delayed_reads"));
-            self.barriers.add_timed(Blocked::Request(pending), facts.now + delay);
-            return None;
-        }
-        if let Some(ino) = self.delegation_for_open(facts, &pending.request) {
-            self.actions.push(Action::RequestDelegation(ino));
-            self.barriers.add_awaiting(Blocked::Request(pending), Awaited::Delegation(ino));
+        if let Some(awaited) = self.wait_for_twins(facts, &pending) {
+            self.barriers.add_awaiting(Blocked::Request(pending), awaited);
             return None;
         }
 
@@ -147,12 +142,16 @@ impl Mappings {
 
     /// Called when the drain makes no progress. It continues nevertheless.
     pub fn on_drain_stalled(&mut self, facts: &Facts, id: u64) {
+        if !matches!(self.barriers.get(id), Some(Blocked::Request(_))) {
+            return;
+        }
+
         match self.barriers.take(id) {
+            Some(Blocked::Request(it)) if !is_close(&it.request) => {
+                self.fail(it.token, Status::TimedOut)
+            }
             // A close releases its locks in any case.
-            Some(close) if close.request().is_some_and(is_close) => self.resume(facts, close),
-            Some(Blocked::Request(Pending { token, .. })) => self.fail(token, Status::TimedOut),
-            Some(Blocked::Space { .. }) | None => {}
-            Some(other) => self.barriers.insert(id, other),
+            close => close.into_iter().for_each(|close| self.resume(facts, close)),
         }
     }
 
@@ -200,7 +199,10 @@ impl Mappings {
     pub fn advance_waits(&mut self, facts: &Facts) -> bool {
         let mut has_work = false;
         while let Some(id) = self.barriers.find_awaiting(|blocked, awaited| match *awaited {
-            Awaited::Delegation(ino) => (facts.file)(ino).delegation != WriteDelegation::Requested,
+            Awaited::Time(until) => until <= facts.now,
+            Awaited::Delegation(ino, until) => {
+                until <= facts.now || (facts.file)(ino).delegation != WriteDelegation::Requested
+            }
             Awaited::Detached(ref files) => files.iter().all(|&(ino, last)| {
                 self.writebacks.detached(ino).next().is_none_or(|(first, _)| first > last)
             }),
@@ -210,8 +212,9 @@ impl Mappings {
         }) {
             has_work = true;
             match self.barriers.take_awaiting(id) {
-                (request, Awaited::Claim(_)) => self.resume(facts, request),
-                (blocked, _) => self.proceed(facts, blocked),
+                // Stores that were detached since then are no reason to wait again.
+                (blocked, Awaited::Detached(_)) => self.proceed(facts, blocked),
+                (request, _) => self.resume(facts, request),
             }
         }
         has_work
@@ -284,7 +287,7 @@ impl Mappings {
             let awaits_file = match awaited {
                 Awaited::Detached(files) => files.iter().any(|(file, _)| *file == ino),
                 Awaited::Claim(file) => *file == ino,
-                Awaited::Delegation(_) => false,
+                Awaited::Delegation(..) | Awaited::Time(_) => false,
             };
             can_fail && awaits_file
         }) {

@@ -19,15 +19,14 @@ use std::time::Duration;
 use dfs_proto::types::{Attributes, InodeId};
 use dfs_proto::wire::internal::store_claims::EXCLUSIVE_CLAIMS_SINCE;
 
-use super::barriers::Blocked;
+use super::barriers::{Awaited, Blocked, Pending};
 use super::interface::{Action, Facts, FileFacts, WriteDelegation};
 use super::request_state::{PageChange, RequestState};
 use super::{Bug, Mappings};
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Handle, Reply, Request, WriteKind};
 
-/// Beyond their budget, half as many twins may be waiting for eviction before reads slow down, but
-/// at least this much.
+/// Reads slow down once the twins exceed their budget by half, and by at least this much.
 const BACKLOG_BYTES_MIN: usize = 1 << 20;
 /// The delay of a read for each multiple of that limit. A read keeps its pages locked, so it could
 /// deadlock if it waited for the eviction itself.
@@ -35,6 +34,8 @@ const READ_DELAY: Duration = Duration::from_millis(100);
 const READ_DELAY_MAX: Duration = Duration::from_secs(1);
 /// An open asks for the write delegation if it would drop this fraction of the budget.
 const LARGE_DROP_SHARE: usize = 8;
+/// It waits for the answer for this long, and then drops the pages after all.
+const DELEGATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn has_exclusive_claims(facts: &Facts) -> bool {
     facts.level.is_some_and(|level| level >= EXCLUSIVE_CLAIMS_SINCE)
@@ -161,8 +162,20 @@ impl Mappings {
         }
     }
 
+    /// Holds a read while too many twins wait for eviction, and an open that would drop many pages.
+    pub(super) fn wait_for_twins(&mut self, facts: &Facts, pending: &Pending) -> Option<Awaited> {
+        if let Some(delay) = self.read_delay(pending.token) {
+            self.actions.push(Action::Count("delayed_reads"));
+            return Some(Awaited::Time(facts.now + delay));
+        }
+
+        let ino = self.delegation_for_open(facts, &pending.request)?;
+        self.actions.push(Action::RequestDelegation(ino));
+        Some(Awaited::Delegation(ino, facts.now + DELEGATION_WAIT_MAX))
+    }
+
     /// The file whose write delegation this open should ask for, to keep its pages.
-    pub(super) fn delegation_for_open(&self, facts: &Facts, request: &Request) -> Option<InodeId> {
+    fn delegation_for_open(&self, facts: &Facts, request: &Request) -> Option<InodeId> {
         let Request::Open { ino, mode } = *request else { return None };
         let may_keep_pages = mode.read && mode.write && !mode.direct && !mode.truncate;
         if !may_keep_pages || self.twins.is_mappable(ino) {
@@ -203,7 +216,7 @@ impl Mappings {
     }
 
     /// How long to hold a read that would add twins while too many wait for eviction.
-    pub(super) fn read_delay(&self, token: u64) -> Option<Duration> {
+    fn read_delay(&self, token: u64) -> Option<Duration> {
         let limit = self.twin_budget + (self.twin_budget / 2).max(BACKLOG_BYTES_MIN);
         let memory = self.twins.memory();
         if memory < limit {

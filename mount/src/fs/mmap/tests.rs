@@ -119,6 +119,20 @@ fn older_pages_are_dropped_or_pin_the_delegation() {
 }
 
 #[test]
+fn an_open_waits_only_briefly_for_the_delegation() {
+    let (mut scene, _) = Scene::open(WriteDelegation::Requested);
+    scene.mappings.discard_handle(HANDLE);
+    scene.file.cached_bytes = 1 << 30;
+
+    let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+    let actions = scene.request(Request::Open { ino: INO, mode });
+    assert!(matches!(actions[..], [Action::RequestDelegation(INO)]));
+
+    scene.now = scene.now + Duration::from_secs(1);
+    assert!(matches!(scene.on(Mappings::on_deadline)[..], [Action::Start(_)]));
+}
+
+#[test]
 fn a_twin_stays_until_its_page_is_dropped() {
     let (mut scene, _) = Scene::open(WriteDelegation::None);
     scene.mappings.set_twin_budget(3 * PAGE as usize);
