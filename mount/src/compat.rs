@@ -1,11 +1,14 @@
 //! Former public paths and names, kept so that existing code still compiles.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Cookie, InodeId};
 use dfs_proto::wire::namespace::DirectoryEntry;
 
+use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{Handle, Reply, Token};
 
@@ -62,6 +65,10 @@ impl kernel_cache::KernelCache {
     pub fn sabotage(&mut self) {
         self.inject_bug()
     }
+
+    pub fn write_back(&mut self, now: Time, id: u64, ino: InodeId, timeout: Duration) {
+        self.drop_parts(now, id, vec![requests::KernelInvalidation::Inode { ino }], timeout)
+    }
 }
 
 #[doc(hidden)]
@@ -72,6 +79,12 @@ impl mapped_pages::MappedPages {
 
     pub fn has_unshadowed(&self, ino: InodeId) -> bool {
         self.lacks_twins(ino)
+    }
+
+    /// The modified ranges of written-back data. Pages without twins are returned in full.
+    pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
+        let pages = self.changed_pages(ino, offset, bytes);
+        pages.iter().flat_map(Diff::runs).map(|run| (run.offset, run.bytes)).collect()
     }
 
     /// No file needs an invalidation any more to get rid of its twins.
@@ -92,7 +105,14 @@ impl mapped_space::MappedSpace {
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
-        self.hold_reply_at_once(token, state, reply, may_have_holes)
+        let probes = mapped_space::PROBES_MAX;
+        self.hold_reply(Time(0), (token, state), reply, probes, may_have_holes)?;
+        self.needed(token)
+    }
+
+    pub fn divide(&self, ino: InodeId, parts: Vec<(u64, Bytes)>) -> Vec<(u64, Bytes)> {
+        let diffs = self.divide_diffs(ino, parts.into_iter().map(Diff::plain).collect());
+        diffs.into_iter().map(|diff| (diff.offset, diff.bytes)).collect()
     }
 
     pub fn on_space(
@@ -132,7 +152,7 @@ impl translate::Translator {
         sync: bool,
         parts: Vec<(u64, Bytes)>,
     ) {
-        let parts = parts.into_iter().map(crate::fs::mmap::diff::Diff::plain).collect();
+        let parts = parts.into_iter().map(Diff::plain).collect();
         let writeback = translate::Writeback { ino, offset, length, sync, parts };
         self.write_back(Token(token), handle, writeback)
     }

@@ -90,7 +90,7 @@ pub fn set_twin_budget(fs: &mut Fs, bytes: usize) {
 
 /// Whether a writeback of the page at `offset` would be compared with a twin.
 pub fn has_twin(fs: &Fs, ino: InodeId, offset: u64) -> bool {
-    fs.mappings.has_twin(ino, offset)
+    fs.mappings.twins().has_twin(ino, offset)
 }
 
 /// Injects a bug: twins are evicted while the kernel still has their pages.

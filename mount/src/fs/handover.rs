@@ -91,7 +91,7 @@ impl Fs {
             }
         }
         self.translator.on_inodes_lost(&unflushed, &unflushed, &established, |handle| {
-            self.mappings.is_open_for_writing(handle)
+            self.mappings.twins().is_open_for_writing(handle)
         });
         self.kernel_cache.inherit(now, &handles);
         if predecessor == Predecessor::Dead {
@@ -392,7 +392,7 @@ impl Fs {
     fn describe(&self, handle: Handle) -> Option<OpenHandle> {
         let holds_lock = |ino, kind, key| self.core.holds_lock(ino, kind, key);
         let open = self.translator.describe_handle(handle, holds_lock)?;
-        let mode = self.mappings.mode(handle);
+        let mode = self.mappings.twins().mode(handle);
         Some(OpenHandle {
             is_cached: self.kernel_cache.is_cached(open.ino, handle),
             mode: mode.map(|mode| OpenMode { truncate: false, exclusive: false, ..mode }),

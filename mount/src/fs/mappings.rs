@@ -56,11 +56,9 @@ impl Fs {
         }
 
         // In this order, so that the requests that have waited for one claim precede the next.
-        let mut has_work = self.with_mappings(now, Mappings::advance_waits);
-        has_work |= self.with_mappings(now, Mappings::advance_claims);
-        has_work |= self.with_mappings(now, Mappings::advance_writebacks);
-        self.with_mappings(now, |mappings, _| mappings.drop_zeroed_pages());
-        has_work
+        self.with_mappings(now, Mappings::advance_waits)
+            | self.with_mappings(now, Mappings::advance_claims)
+            | self.with_mappings(now, Mappings::advance_writebacks)
     }
 
     pub(super) fn watch_lease(&mut self, now: Time) {
@@ -113,7 +111,7 @@ impl Fs {
             Action::Detached(ino) => self.recorder.iter_mut().for_each(|it| it.touched.push(ino)),
             Action::DetachedDone(ino) => self.kernel_cache.on_progress(now, |file| file == ino),
             Action::StoresLost { ino, status, is_detached } => {
-                let is_writable = |handle| self.mappings.is_open_for_writing(handle);
+                let is_writable = |handle| self.mappings.twins().is_open_for_writing(handle);
                 self.translator.on_stores_lost(ino, status, is_writable);
                 if is_detached {
                     self.translator.on_detached_stores_lost(ino, status);

@@ -482,7 +482,7 @@ impl Fs {
         }
         self.translator.on_locks_lost(
             |ino, kind, lock_owner| self.core.holds_lock(ino, kind, lock_owner),
-            |handle| self.mappings.is_open_for_writing(handle),
+            |handle| self.mappings.twins().is_open_for_writing(handle),
         );
         let mut files = BTreeSet::from_iter(self.core.dirty_files());
         // Nobody misses the data of a file that was removed and closed.
@@ -499,7 +499,7 @@ impl Fs {
         Self::log_losses(&(&files | &others));
         let established = others.iter().copied().filter(|ino| self.is_established(*ino)).collect();
         self.translator.on_inodes_lost(&files, &others, &established, |handle| {
-            self.mappings.is_open_for_writing(handle)
+            self.mappings.twins().is_open_for_writing(handle)
         });
         self.sessions_lost += 1;
         self.config.begin_session(&mut self.random);

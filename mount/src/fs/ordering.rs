@@ -81,7 +81,8 @@ impl Fs {
         let Pending { token, context, request, interrupted, .. } = pending;
         match request {
             Request::Flush { ino, handle, key }
-                if self.environment.is_durable && self.mappings.is_open_for_writing(handle) =>
+                if self.environment.is_durable
+                    && self.mappings.twins().is_open_for_writing(handle) =>
             {
                 self.translator.sync_and_close(Token(token), ino, handle, key)
             }

@@ -93,7 +93,7 @@ impl Fs {
     fn track_pages(&mut self, now: Time, token: u64, context: Context, request: &Request) {
         // A write would make the kernel drop the pages.
         if let Request::Read { ino, range, paged: true, .. } = *request
-            && !self.mappings.is_writable(ino)
+            && !self.mappings.twins().is_writable(ino)
         {
             dfs_client::internal::on_paged_read(&mut self.core, ino, range);
         }

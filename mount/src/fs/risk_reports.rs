@@ -17,8 +17,11 @@ impl Fs {
         if self.translator.losses.errors.has_ever_lost() {
             self.report_risk(now, Risk::LostChanges);
         } else if now >= self.risk_review_at {
-            let has_pages =
-                self.mappings.mappable_files().any(|ino| self.kernel_cache.may_be_dirty(ino));
+            let has_pages = self
+                .mappings
+                .twins()
+                .mappable_files()
+                .any(|ino| self.kernel_cache.may_be_dirty(ino));
             self.report_risk(now, if has_pages { Risk::MappedStores } else { Risk::None });
         }
     }

@@ -134,7 +134,7 @@ impl Fs {
             }
             CacheOutput::Reply { token, mut reply, mut policy } => {
                 cover_stores(&mut reply, &mut policy, |file| {
-                    self.mappings.may_have_stores(file.ino, file.size)
+                    self.mappings.twins().may_have_stores(file.ino, file.size)
                         && self.kernel_cache.had_pages(file.ino)
                 });
                 self.rename_races.on_sent(now, token, &reply, &mut policy);
@@ -217,7 +217,7 @@ impl Fs {
         for (&ino, &status) in &lost {
             self.translator.losses.record_among(ino, status, |it| lost.contains_key(&it));
             if self.environment.is_durable {
-                let is_writable = |handle| self.mappings.is_open_for_writing(handle);
+                let is_writable = |handle| self.mappings.twins().is_open_for_writing(handle);
                 self.translator.fail_closes(ino, status, is_writable);
             }
         }

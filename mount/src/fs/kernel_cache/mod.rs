@@ -443,16 +443,8 @@ impl KernelCache {
         self.write_back_recalls.insert(id);
     }
 
-    /// Makes the kernel write back and drop the file's pages. Emits [`CacheOutput::RecallDone`]
-    /// with `id` on completion or after `timeout`.
-    pub fn write_back(&mut self, now: Time, id: u64, ino: InodeId, timeout: Duration) {
-        let conditions =
-            RecallConditions { writeback_timeout: Some(timeout), ..RecallConditions::default() };
-        self.invalidations.begin_recall(now, RecallId(id), vec![ino], conditions);
-        self.advance(now);
-    }
-
-    /// Like [`KernelCache::write_back`], but for page ranges ([`KernelInvalidation::Pages`]).
+    /// Makes the kernel write back and drop these pages. Emits [`CacheOutput::RecallDone`] with `id`
+    /// on completion or after `timeout`.
     pub fn drop_parts(
         &mut self,
         now: Time,
@@ -465,7 +457,7 @@ impl KernelCache {
     }
 
     /// Drains the file, and emits [`CacheOutput::RecallDone`] with `id` once all earlier
-    /// stores have been written. Unlike [`KernelCache::write_back`], it never gives up.
+    /// stores have been written. Unlike [`KernelCache::drop_parts`], it never gives up.
     pub(super) fn drain(&mut self, now: Time, id: u64, ino: InodeId, scope: DrainScope) {
         let countdown = self.countdown(now);
         self.drains.begin(id, ino, scope, self.files.clock(), countdown, &mut self.notifications);

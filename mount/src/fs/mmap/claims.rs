@@ -1,5 +1,8 @@
 //! The state of this mount's [store claims](dfs_proto::wire::internal::store_claims).
 //!
+//! A claim makes other mounts wait for the stores that this one holds. Claimants pass each other,
+//! unless one took its claim under the write delegation, which makes it *exclusive*.
+//!
 //! A claim is requested, held until its writebacks are written, and released. Each request is
 //! repeated until its outcome is known. `stores.rs` decides when a file needs one.
 
@@ -132,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_writebacks_do_not_prolong_a_claim() {
+    fn continual_writebacks_do_not_prolong_a_claim() {
         let (mut claims, ino) = (Claims::default(), InodeId(5));
         claims.request(Time(1), ino);
 

@@ -1,24 +1,24 @@
 //! Makes writable shared mappings safe.
 //!
-//! FUSE reports neither mappings nor stores. The mount sees a read of a page, and later a writeback
-//! of the whole page. Any file that is open for reading and writing is therefore *mappable*, and any
-//! of its cached pages may be dirty.
+//! FUSE reports neither mappings nor the *stores* that programs make into them. The mount sees a
+//! read of a page, and later a writeback of the whole page. Any file that is open for reading and
+//! writing is therefore *mappable*, and any of its cached pages may be dirty.
 //!
 //! **A store is not written over newer data,** because only the bytes that differ from the page's
 //! *twin*, a copy from before the store, are written (`twins.rs`). A page never outlives its twin,
-//! unless the write delegation keeps other mounts from changing the file (`pages.rs`). Where a store
-//! must precede another mount's write of the same bytes, that write waits:
+//! unless the mount has the file's *write delegation*: sole access until the cluster's leader
+//! recalls it (`pages.rs`). Where a store must precede another mount's write, that write waits:
 //!
 //! - An unlock, and the return of a write delegation, first *drain* the file: the kernel writes its
-//!   dirty pages back (`ordering.rs`).
-//! - If a program can finish before its stores are written, the leader knows of them, through the
-//!   write delegation or a *claim* (`claims.rs`). If an outage prevents that, the stores give way to
-//!   later writes of the same bytes (`stores.rs`).
-//! - A lost session has lost all these, so its remaining stores are rejected.
+//!   dirty pages back, and usually drops them (`ordering.rs`).
+//! - If a program can finish before its stores are written, the leader makes other mounts wait for
+//!   them, through the write delegation or a *claim* (`claims.rs`). If an outage prevents that, the
+//!   stores fail if another mount has changed the same bytes (`stores.rs`).
+//! - A lost session has lost its locks, delegations and claims, so its stores are rejected.
 //!
-//! **A store is not lost,** because Linux's single attempt at a writeback is retried for as long as
-//! the session lives (`writeback_queue.rs`), and space for it is reserved before a hole is paged in
-//! (`reservations.rs`). Stores that give way, are rejected or do not fit fail the file's next sync.
+//! **A store is not lost,** because Linux's single attempt at a writeback is retried after every
+//! transient error (`writeback_queue.rs`), and space for it is reserved before a hole is paged in
+//! (`reservations.rs`). Stores that fail nevertheless also fail the file's next sync.
 //!
 //! `Mappings` owns all this state. It is told of events, together with `Facts` about the client and
 //! the kernel's cache, and answers with `Action`s (`interface.rs`).
@@ -72,16 +72,9 @@ const TWIN_BYTES_MIN: usize = 8 << 20;
 /// A mount may have this much in dirty mapped pages even if its cache is smaller.
 const DIRTY_BYTES_MIN: u64 = 64 << 20;
 
-/// The limit on a mount's dirty mapped pages.
+/// The limit on a mount's dirty mapped pages, and on the writebacks that it has detached.
 pub(crate) fn dirty_limit(cache_bytes: u64) -> u64 {
     cache_bytes.max(DIRTY_BYTES_MIN)
-}
-
-/// A deliberate bug, which the simulator must catch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Bug {
-    StoresLeftBehind,
-    TwinsEvictedEarly,
 }
 
 #[derive(Debug, Default)]
@@ -102,20 +95,21 @@ pub(crate) struct Mappings {
     /// The requests in flight that [involve](Mappings::involves) mappings.
     requests: RequestStates,
     sessions_lost: u64,
-    injected_bug: Option<Bug>,
+    /// Deliberate bugs, which the simulator must catch.
+    leaves_stores_behind: bool,
+    evicts_twins_early: bool,
     actions: Vec<Action>,
 }
 
 impl Mappings {
     pub fn new(config: &Config, uses_mapping: UsesMapping) -> Self {
-        let leaves_stores = config.sabotage == Some(InjectedBug::StoresLeftBehind);
         Mappings {
             twin_budget: config.cache_bytes.max(TWIN_BYTES_MIN),
             space: MappedSpace::new(uses_mapping),
             writebacks: WritebackQueue::new(dirty_limit(config.cache_bytes as u64)),
             // Shortly before an attempt times out, so that a waiting `msync` fails with it.
             stall_timeout: config.op_timeout / 5 * 4,
-            injected_bug: leaves_stores.then_some(Bug::StoresLeftBehind),
+            leaves_stores_behind: config.sabotage == Some(InjectedBug::StoresLeftBehind),
             ..Mappings::default()
         }
     }
@@ -125,7 +119,7 @@ impl Mappings {
     }
 
     pub fn inject_early_evictions(&mut self) {
-        self.injected_bug = Some(Bug::TwinsEvictedEarly);
+        self.evicts_twins_early = true;
     }
 
     /// What the latest event asks for, in order.
@@ -178,12 +172,9 @@ impl Mappings {
         }
     }
 
-    /// Whether [`Self::advance_waits`] and the steps after it may have anything to do.
+    /// Whether `advance_waits`, `advance_claims` or `advance_writebacks` may have anything to do.
     pub fn has_work(&self) -> bool {
-        self.barriers.has_awaiting()
-            || !self.writebacks.is_empty()
-            || !self.claims.is_empty()
-            || self.twins.has_zeroed()
+        self.barriers.has_awaiting() || !self.writebacks.is_empty() || !self.claims.is_empty()
     }
 
     pub fn next_deadline(&self) -> Time {
@@ -263,42 +254,19 @@ impl Mappings {
     /// Has the kernel write the file's pages back and drop them. Nothing waits for that.
     pub fn drop_pages(&mut self, ino: InodeId) {
         let id = self.barriers.next_id();
-        self.twins.on_drain(id, ino);
         self.actions.push(Action::Drain { id, ino, scope: DrainScope::File });
     }
 }
 
 /// What the rest of the mount may know.
 impl Mappings {
-    /// The mode of a handle that is open for writing.
-    pub fn mode(&self, handle: Handle) -> Option<OpenMode> {
-        self.twins.mode(handle)
-    }
-
-    pub fn is_open_for_writing(&self, handle: Handle) -> bool {
-        self.twins.is_open_for_writing(handle)
-    }
-
-    pub fn is_writable(&self, ino: InodeId) -> bool {
-        self.twins.is_writable(ino)
-    }
-
-    pub fn mappable_files(&self) -> impl Iterator<Item = InodeId> {
-        self.twins.mappable_files()
-    }
-
     /// The files whose stores may have yet to reach the mount.
     pub fn dirty_files(&self, facts: &Facts) -> BTreeSet<InodeId> {
         self.twins.mappable_files().filter(|ino| (facts.file)(*ino).has_pages).collect()
     }
 
-    /// Whether the first `size` bytes may have stores, if the kernel has ever had pages of the file.
-    pub fn may_have_stores(&self, ino: InodeId, size: u64) -> bool {
-        self.twins.is_mappable(ino) && !self.twins.is_emptied(ino, size)
-    }
-
-    pub fn has_twin(&self, ino: InodeId, offset: u64) -> bool {
-        self.twins.has_twin(ino, offset)
+    pub fn twins(&self) -> &Twins {
+        &self.twins
     }
 
     pub fn writebacks(&self) -> &WritebackQueue {

@@ -16,9 +16,9 @@ use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 
+use super::Mappings;
 use super::barriers::{Awaited, Blocked, Pending, is_close};
 use super::interface::{Action, Facts, WriteDelegation};
-use super::{Bug, Mappings};
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Reply, Request, WriteKind};
 
@@ -35,7 +35,7 @@ impl Mappings {
             return None;
         }
 
-        if self.injected_bug != Some(Bug::StoresLeftBehind) {
+        if !self.leaves_stores_behind {
             pending.undrained = self.other_drains(facts, &pending.request);
             pending.undrained.extend(self.own_drain(facts, &pending.request));
         }
@@ -85,7 +85,7 @@ impl Mappings {
             }
             Request::Read { ino, range, paged: false, .. } => (ino, range.offset, range.length),
             Request::Write { ino, offset, ref bytes, .. } if (facts.is_direct_write)(request) => {
-                if self.may_lack_twins(facts, ino) {
+                if self.twins.lacks_twins(ino) && self.may_be_dirty(facts, ino) {
                     return Some((ino, DrainScope::LockedFile));
                 }
                 (ino, offset, bytes.len() as u64)
@@ -116,10 +116,6 @@ impl Mappings {
         let is_locked =
             matches!(blocked.request(), Some(&Request::SetLock { ino: it, .. }) if it == ino);
         let id = self.barriers.add(blocked);
-
-        if scope.drops_all_pages() {
-            self.twins.on_drain(id, ino);
-        }
         self.actions.push(match scope {
             DrainScope::Stores => Action::DrainForUnlock { id, ino, is_bystander: !is_locked },
             scope => Action::Drain { id, ino, scope },
@@ -133,11 +129,14 @@ impl Mappings {
     }
 
     pub fn on_drained(&mut self, facts: &Facts, id: u64) {
-        self.twins.on_drained(id);
         // The barrier is gone if the drain has timed out, or the session has ended.
-        if let Some(blocked) = self.barriers.take(id) {
-            self.resume(facts, blocked);
+        let Some(blocked) = self.barriers.take(id) else { return };
+
+        // While a direct write is in flight, all new pages get twins.
+        if let Some(&Request::Write { ino, .. }) = blocked.request() {
+            self.twins.on_write_back(ino);
         }
+        self.resume(facts, blocked);
     }
 
     /// Called when the drain makes no progress. It continues nevertheless.
@@ -237,7 +236,9 @@ impl Mappings {
         match *request {
             _ if self.locks.released_by(request).is_some() => true,
             Request::Sync { ino, directory, .. } => directory || ino == file,
-            Request::Flush { ino, handle, .. } => ino == file && self.is_open_for_writing(handle),
+            Request::Flush { ino, handle, .. } => {
+                ino == file && self.twins.is_open_for_writing(handle)
+            }
             Request::Release { handle } => {
                 self.writebacks.detached(file).any(|(_, it)| it.handle == handle)
             }

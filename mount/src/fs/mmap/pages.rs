@@ -16,13 +16,13 @@
 
 use std::time::Duration;
 
-use dfs_proto::types::{Attributes, InodeId};
+use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::store_claims::EXCLUSIVE_CLAIMS_SINCE;
 
+use super::Mappings;
 use super::barriers::{Awaited, Blocked, Pending};
 use super::interface::{Action, Facts, FileFacts, WriteDelegation};
 use super::request_state::{PageChange, RequestState};
-use super::{Bug, Mappings};
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Handle, Reply, Request, WriteKind};
 
@@ -96,8 +96,9 @@ impl Mappings {
             && self.may_rely_on_delegation(facts, file)
             && is_size_current;
         let change = self.twins.on_request(request, |_| is_delegated);
+        self.drop_zeroed_pages();
 
-        if self.twins.lacks_twins(ino) {
+        if is_delegated && self.twins.lacks_twins(ino) {
             self.pin_delegation(ino, file);
         }
         change
@@ -107,39 +108,30 @@ impl Mappings {
     /// [`Self::evict_twins`].
     pub fn on_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> Option<InodeId> {
         self.locks.on_reply(token, reply);
-        let state = self.requests.remove(&token)?;
+        let change = self.requests.remove(&token)?.pages;
         if let Some(detached) = self.writebacks.get(token) {
             let state = RequestState { written_back: Some(detached.ino), ..Default::default() };
             self.requests.insert(token, state);
         }
 
-        match (state.pages, reply) {
-            (change @ Some(PageChange::Read(ino, range)), _) => {
-                self.twins.on_reply(change, reply);
-                self.mark_beyond_size(ino, &(facts.file)(ino), range.end());
-                Some(ino)
-            }
-            (change @ Some(PageChange::Written { ino, .. }), _) => {
-                self.twins.on_reply(change, reply);
-                Some(ino)
-            }
-            (Some(PageChange::Opened(Some(ino), mode)), &Reply::Opened(handle))
-            | (
-                Some(PageChange::Opened(None, mode)),
-                &Reply::Created(handle, Attributes { ino, .. }),
-            ) => {
-                let is_first = mode.read && !self.twins.is_mappable(ino);
-                self.twins.open(handle, Some(ino), mode);
-                if is_first {
-                    self.on_mappable(facts, ino);
-                }
-                None
-            }
-            (change, _) => {
-                self.twins.on_reply(change, reply);
-                None
-            }
+        let (twinned, read_end, opened) = match (&change, reply) {
+            (&Some(PageChange::Read(ino, range)), _) => (Some(ino), range.end(), None),
+            (&Some(PageChange::Written { ino, .. }), _) => (Some(ino), 0, None),
+            (&Some(PageChange::Opened(ino, _)), Reply::Opened(_)) => (None, 0, ino),
+            (Some(PageChange::Opened(..)), Reply::Created(_, file)) => (None, 0, Some(file.ino)),
+            _ => (None, 0, None),
+        };
+        let opened = opened.filter(|ino| !self.twins.is_mappable(*ino));
+        self.twins.on_reply(change, reply);
+
+        if let Some(ino) = opened.filter(|ino| self.twins.is_mappable(*ino)) {
+            self.on_mappable(facts, ino);
         }
+        if let Some(ino) = twinned {
+            self.mark_beyond_size(ino, &(facts.file)(ino), read_end);
+            self.drop_zeroed_pages();
+        }
+        twinned
     }
 
     /// Called for a handle whose reply the kernel has never got.
@@ -202,7 +194,7 @@ impl Mappings {
             tracing::debug!(?eviction, "dropping pages to free their twins");
             self.actions.push(Action::Count("evicted_pages"));
             self.delegation_requests.clear();
-            if self.injected_bug == Some(Bug::TwinsEvictedEarly) {
+            if self.evicts_twins_early {
                 self.twins.on_evicted(eviction);
                 continue;
             }
@@ -250,19 +242,12 @@ impl Mappings {
         if buffered.contains(&ino) {
             self.actions.push(Action::WatchDrain { id, ino });
         } else if !has_exclusive_claims(facts) {
-            // At this level, all pages under a quota have twins.
+            // Without them, all pages under a quota have twins.
             self.barriers.take(id).into_iter().for_each(|recall| self.proceed(facts, recall));
         } else if !is_claimed {
+            // This supersedes any earlier claim, which may be shared.
             self.request_claim(facts, ino);
         }
-    }
-
-    /// Whether a direct write must wait until the pages without twins are gone.
-    pub(super) fn may_lack_twins(&mut self, facts: &Facts, ino: InodeId) -> bool {
-        if !(facts.file)(ino).has_pages {
-            self.twins.on_write_back(ino);
-        }
-        self.twins.is_mappable(ino) && self.twins.may_lack_twins(ino)
     }
 
     /// Whether stores through a mapping of the file may have yet to reach the mount.
@@ -293,7 +278,7 @@ impl Mappings {
     }
 
     /// Drops the pages in which the kernel may have replaced data with zeros.
-    pub fn drop_zeroed_pages(&mut self) {
+    fn drop_zeroed_pages(&mut self) {
         while let Some((ino, bytes)) = self.twins.take_zeroed() {
             self.actions.push(Action::MarkStale { ino, bytes });
         }

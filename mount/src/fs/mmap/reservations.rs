@@ -35,7 +35,7 @@ use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
 /// A thread that has not blocked yet is probed again, this many times. After that, its read counts
 /// as read-ahead, for which a thread never blocks.
-const PROBES_MAX: u32 = 4;
+pub(crate) const PROBES_MAX: u32 = 4;
 const PROBE_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Callback that returns whether the thread with the given ID is in a page fault. Its second
@@ -168,11 +168,6 @@ impl MappedSpace {
 
     /// Splits writeback ranges into reserved and other parts, the others last. A mixed write could
     /// fail for lack of space despite the reservation.
-    pub fn divide(&self, ino: InodeId, parts: Vec<(u64, Bytes)>) -> Vec<(u64, Bytes)> {
-        let diffs = self.divide_diffs(ino, parts.into_iter().map(Diff::plain).collect());
-        diffs.into_iter().map(|diff| (diff.offset, diff.bytes)).collect()
-    }
-
     pub(crate) fn divide_diffs(&self, ino: InodeId, parts: Vec<Diff>) -> Vec<Diff> {
         if !self.has_pages(ino) {
             return parts;
@@ -217,39 +212,16 @@ impl MappedSpace {
         (before - self.count) * PAGE_BYTES
     }
 
-    /// Observes a reply. If it would return holes to a writable mapping, holds the reply.
+    /// Observes a reply. If it would return holes to a writable mapping, holds the reply. With
+    /// `probes` at [`PROBES_MAX`], it decides at once.
     pub(crate) fn hold_reply(
         &mut self,
         now: Time,
-        token: u64,
-        state: &mut RequestState,
+        (token, state): (u64, &mut RequestState),
         reply: &Reply,
+        probes: u32,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<Hold> {
-        self.delay_holes(token, state, reply, may_have_holes)?;
-        self.probe(now, token, 0).ok()
-    }
-
-    /// Like [`Self::hold_reply`], for a caller without timers. Returns the bytes to reserve.
-    pub(crate) fn hold_reply_at_once(
-        &mut self,
-        token: u64,
-        state: &mut RequestState,
-        reply: &Reply,
-        may_have_holes: impl Fn(InodeId) -> bool,
-    ) -> Option<u64> {
-        self.delay_holes(token, state, reply, may_have_holes)?;
-        self.probe(Time(0), token, PROBES_MAX).ok().and(self.needed(token))
-    }
-
-    /// Adds the reply to `delayed` if it may have holes.
-    fn delay_holes(
-        &mut self,
-        token: u64,
-        state: &mut RequestState,
-        reply: &Reply,
-        may_have_holes: impl Fn(InodeId) -> bool,
-    ) -> Option<()> {
         if let (Some(ino), Reply::Error(status)) = (state.written_back.take(), reply) {
             self.on_lost(ino, *status);
         }
@@ -263,7 +235,7 @@ impl MappedSpace {
         let reply = reply.clone();
         self.delayed
             .insert(token, Delayed { thread, ino, pages, range, reply, attempt: Attempt::Session });
-        Some(())
+        self.probe(now, token, probes).ok()
     }
 
     /// Finds out whether a delayed read is for a mapping. If not, returns its reply.
@@ -492,7 +464,7 @@ mod tests {
             let range = ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES };
             let mut state = RequestState { read: Some((InodeId(5), range)), ..Default::default() };
             let reply = Reply::Bytes(Bytes::from(vec![0; PAGE_BYTES as usize]));
-            space.hold_reply(now, page, &mut state, &reply, |_| true)
+            space.hold_reply(now, (page, &mut state), &reply, 0, |_| true)
         };
         assert_eq!(read(&mut space, now, 1), Some(Hold::Probe));
         for count in 1..=PROBES_MAX {
@@ -521,7 +493,7 @@ mod tests {
             let mut state = RequestState::default();
             space.on_request(&mut state, &request, |_| true);
             let reply = Reply::Bytes(Bytes::from(vec![0; 2 * page as usize]));
-            let hold = space.hold_reply(now, token, &mut state, &reply, |_| true);
+            let hold = space.hold_reply(now, (token, &mut state), &reply, 0, |_| true);
             assert_eq!(hold, Some(Hold::Reserve(2 * page)));
         };
         let granted = || Ok(dfs_client::Reply::Done);

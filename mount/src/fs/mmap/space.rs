@@ -16,7 +16,7 @@ impl Mappings {
     pub fn holds_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> bool {
         let Some(state) = self.requests.get_mut(&token) else { return false };
         let may_have_holes = |ino| (facts.file)(ino).may_have_holes;
-        let hold = self.space.hold_reply(facts.now, token, state, reply, may_have_holes);
+        let hold = self.space.hold_reply(facts.now, (token, state), reply, 0, may_have_holes);
         hold.inspect(|hold| self.on_hold(token, *hold)).is_some()
     }
 

@@ -143,7 +143,7 @@ fn a_twin_stays_until_its_page_is_dropped() {
     assert_eq!(written_bytes(&scene.write_back()), 1);
 
     scene.on(|mappings, facts| mappings.on_drained(facts, id));
-    assert!(!scene.mappings.has_twin(INO, 0) && scene.mappings.has_twin(INO, 2 * PAGE));
+    assert!(!scene.mappings.twins.has_twin(INO, 0) && scene.mappings.twins.has_twin(INO, 2 * PAGE));
 }
 
 #[test]

@@ -1,6 +1,6 @@
-//! Keeps a *twin* of each page that the kernel caches: a copy from before any store. A writeback is
-//! compared with it, and only the bytes that differ are written. Distributed shared memory systems
-//! call this twinning and diffing.
+//! Keeps a *twin* of each cached page of a mappable file: the page as the kernel last read or wrote
+//! it. A writeback is compared with the twin, and only the bytes that differ are written.
+//! Distributed shared memory systems call this twinning and diffing.
 //!
 //! The kernel writes back whole pages, including bytes that the application never touched. If those
 //! bytes have changed in the file since the page was read, the writeback would overwrite them with
@@ -67,8 +67,6 @@ pub struct Twins {
     files: BTreeMap<InodeId, BTreeSet<Handle>>,
     /// Mappable files that may have cached pages without a twin.
     incomplete: BTreeSet<InodeId>,
-    /// The files whose pages without a twin are being dropped, by the ID of the drain.
-    dropping: BTreeMap<u64, InodeId>,
     /// Mappable files whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
     /// Mappable files that have had no pages before this offset since they were punched or truncated.
@@ -112,25 +110,9 @@ impl Twins {
         self.writable.get(&handle).map(|file| file.mode)
     }
 
-    /// Whether the file may have cached pages without a twin that no drain is dropping.
+    /// Whether the file may have cached pages without twins.
     pub(crate) fn lacks_twins(&self, ino: InodeId) -> bool {
         self.incomplete.contains(&ino)
-    }
-
-    /// Like [`Self::lacks_twins`], including the pages that are being dropped.
-    pub(crate) fn may_lack_twins(&self, ino: InodeId) -> bool {
-        self.lacks_twins(ino) || self.dropping.values().any(|file| *file == ino)
-    }
-
-    /// Called when the drain `id` begins to drop all pages of the file that lack a twin.
-    pub(crate) fn on_drain(&mut self, id: u64, ino: InodeId) {
-        if self.incomplete.remove(&ino) {
-            self.dropping.insert(id, ino);
-        }
-    }
-
-    pub(crate) fn on_drained(&mut self, id: u64) {
-        self.dropping.remove(&id);
     }
 
     pub(crate) fn memory(&self) -> usize {
@@ -190,7 +172,7 @@ impl Twins {
         self.writable.entry(handle).and_modify(|file| file.mode.direct = true);
     }
 
-    /// Called when the kernel has written back and dropped all pages of the file.
+    /// Called when none of the pages without twins can be stored into any more.
     pub fn on_write_back(&mut self, ino: InodeId) {
         self.incomplete.remove(&ino);
     }
@@ -205,13 +187,9 @@ impl Twins {
         self.used.remove(&ino);
     }
 
-    /// Whether the kernel has discarded the pages of the first `size` bytes, and added none since.
-    pub(crate) fn is_emptied(&self, ino: InodeId, size: u64) -> bool {
-        self.emptied.get(&ino).is_some_and(|end| size <= *end)
-    }
-
-    pub(crate) fn has_zeroed(&self) -> bool {
-        !self.zeroed.is_empty()
+    /// Whether the first `size` bytes may have stores, if the kernel has ever had their pages.
+    pub(crate) fn may_have_stores(&self, ino: InodeId, size: u64) -> bool {
+        self.is_mappable(ino) && self.emptied.get(&ino).is_none_or(|end| size > *end)
     }
 
     /// Returns a page whose data the kernel may have replaced with zeros. It must be dropped.
@@ -381,13 +359,6 @@ impl Twins {
             let twin = self.table.get((ino, offset / PAGE_BYTES as u64))?;
             Some(twin.to_compare(offset as usize % PAGE_BYTES, new))
         })
-    }
-
-    /// Diffs written-back data against the twins, and returns the modified ranges with their
-    /// file offsets. Pages without a twin are returned in full.
-    pub fn changed(&self, ino: InodeId, offset: u64, bytes: &Bytes) -> Vec<(u64, Bytes)> {
-        let pages = self.changed_pages(ino, offset, bytes);
-        pages.iter().flat_map(Diff::runs).map(|run| (run.offset, run.bytes)).collect()
     }
 
     /// Panics if an invariant is violated.
