@@ -737,14 +737,16 @@ impl Admission {
             SyncStage::Begin | SyncStage::DirectoriesRecalled => {
                 (SyncStage::AllRecalled, other_writers().collect())
             }
-            SyncStage::AllRecalled => return false,
+            SyncStage::AllRecalled => (SyncStage::AllRecalled, Vec::new()),
         };
         let recall = |(ino, _)| lock_set::recall_for_reader(namespace, session, ino);
         let mut items = Vec::from_iter(writers.into_iter().filter_map(recall));
-        if stage == SyncStage::Begin {
-            let claims = namespace.store_claims().filter(|(_, it)| !is_abandoned(*it));
-            items.extend(claims.map(|(ino, claimant)| (claimant, claim_recall(ino))));
-        }
+        // An exclusive claim may have replaced a recalled delegation.
+        let is_awaited =
+            |ino| stage == SyncStage::Begin || namespace.exclusive_claimant(ino).is_some();
+        let claims =
+            namespace.store_claims().filter(|(ino, it)| is_awaited(*ino) && !is_abandoned(*it));
+        items.extend(claims.map(|(ino, claimant)| (claimant, claim_recall(ino))));
         if items.is_empty() {
             return false;
         }

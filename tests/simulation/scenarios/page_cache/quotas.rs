@@ -4,11 +4,12 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use dfs_client::Call;
+use dfs_node::internal::may_buffer;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
-use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, WriteAt};
+use dfs_proto::wire::namespace::{NewKind, Op, Query, SetAttributes, SyncStage, WriteAt};
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 use dfs_test_support::seeds;
 use libc::{O_DIRECT, O_RDWR};
@@ -58,7 +59,8 @@ async fn store_rows(kernel: &Kernel, mapping: Mapping, rank: u8) -> Result<(), S
 
 /// Starts with a sparse array that just fits into its quota.
 fn start_at_the_limit(seed: u64, linux: Linux, level: Level) -> (Run, [Pid; 2]) {
-    let (mut run, mounts) = start_with(seed, linux, level, None);
+    // These seeds let mounts buffer.
+    let (mut run, mounts) = start_with(1 + 6 * seed, linux, level, None);
     create_under_quota(&mut run, mounts[0], SIZE);
     run_job(&mut run, mounts[0], async |kernel| {
         let ino = kernel.walk(ROOT, &["top", "array"].map(name)).await?;
@@ -134,6 +136,28 @@ fn a_lock_shows_the_stores_that_wait_at_the_limit() {
 
         assert_eq!(found.iter().position(|byte| *byte == 0), None);
         run.world.mount(mounts[0]).safeguards().contains(&"store_claims")
+    });
+}
+
+#[test]
+fn a_sync_and_an_operation_on_the_tree_wait_for_the_stores_at_the_limit() {
+    expect_claims(10, |seed, linux| {
+        let (mut run, [holder, _]) = start_at_the_limit(seed, linux, Level::OWN);
+        let file = run_job(&mut run, holder, async |kernel| {
+            let (file, mapping) = map_array(&kernel).await?;
+            store_rows(&kernel, mapping, 0).await.map(|()| file)
+        });
+
+        let call = match seed % 2 {
+            0 => Call::Query(Query::Sync(SyncStage::Begin)),
+            _ => Call::Op(Op::Measure(Needs(ROOT))),
+        };
+        let admin = run.start_client(run.plan.clients);
+        run.call_ok(admin, call);
+
+        let session = run.world.mount(holder).session();
+        assert!(run.world.nodes().any(|(_, it)| !may_buffer(it.namespace(), session, file.ino)));
+        run.world.mount(holder).safeguards().contains(&"store_claims")
     });
 }
 

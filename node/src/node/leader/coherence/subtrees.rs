@@ -114,7 +114,8 @@ struct Pending {
     is_usage_sum: bool,
     frees_quota: bool,
     /// The store claims in the subtree when the operation arrived. Waiting for later ones could
-    /// starve it, because they cannot be denied.
+    /// starve it, because they cannot be denied. Exclusive ones are added, because they replace the
+    /// delegations that it recalls.
     claims: BTreeMap<(InodeId, SessionId), u64>,
     /// Sessions that have yet to be scanned.
     unchecked: BTreeSet<SessionId>,
@@ -143,15 +144,23 @@ struct Pending {
     full_rounds: u32,
 }
 
+/// The store claims in the subtree, with their numbers.
+fn claims_in(
+    namespace: &Namespace,
+    directory: InodeId,
+) -> impl Iterator<Item = ((InodeId, SessionId), u64)> {
+    let inside = namespace
+        .store_claims()
+        .filter(move |(ino, _)| namespace.is_in(*ino, |it| it == directory));
+    inside.filter_map(|(ino, session)| {
+        Some(((ino, session), namespace.store_claim_number(session, ino)?))
+    })
+}
+
 impl Pending {
     fn new(subtree: SubtreeOp, namespace: &Namespace) -> Self {
-        let is_inside = |ino| namespace.is_in(ino, |ancestor| ancestor == subtree.directory);
         Pending {
-            claims: namespace
-                .store_claims()
-                .filter(|(ino, _)| is_inside(*ino))
-                .filter_map(|(ino, it)| Some(((ino, it), namespace.store_claim_number(it, ino)?)))
-                .collect(),
+            claims: claims_in(namespace, subtree.directory).collect(),
             directory: subtree.directory,
             is_fork: subtree.is_fork,
             is_usage_sum: subtree.is_usage_sum,
@@ -278,6 +287,10 @@ impl SubtreeOps {
             pending.unchecked.append(&mut pending.recalled);
         }
 
+        let claims = claims_in(namespace, subtree.directory);
+        pending
+            .claims
+            .extend(claims.filter(|((ino, _), _)| namespace.exclusive_claimant(*ino).is_some()));
         pending.claims.retain(|&(ino, session), number| {
             namespace.store_claim_number(session, ino) == Some(*number)
         });
