@@ -8,25 +8,18 @@ const NUMBER_BITS: u32 = 61;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallOwner {
     /// The translator's call with this ID.
-    Translator {
-        id: u64,
-    },
+    Translator { id: u64 },
     /// The mount process, through [`Fs::submit`](super::Fs::submit).
-    Process {
-        token: u64,
-    },
+    Process { token: u64 },
     /// The kernel cache, which needs a file's data version before a request starts.
     Probe,
     /// The lock grant that checks the open files.
-    Grant {
-        request: u64,
-    },
+    Grant { request: u64 },
     /// The reply that waits to learn whether a dentry is stale.
-    NameCheck {
-        request: u64,
-    },
+    NameCheck { request: u64 },
     /// The poll for a size that a grant could not learn.
     LateSize,
+    /// The state of shared mappings.
     Mappings(Purpose),
 }
 

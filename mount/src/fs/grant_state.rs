@@ -15,13 +15,11 @@ pub(super) struct Grant {
     pub locked: InodeId,
     /// The files to bring up to date.
     pub files: Vec<InodeId>,
-    /// How many of them have passed step 1.
-    pub drained: usize,
     /// Those whose attributes have not arrived, and the number of queries in flight.
     pub unknown: BTreeSet<InodeId>,
     pub queries: usize,
     pub error: Option<Status>,
-    /// The ID of the drain or refresh that it waits for, in step 1 or 3.
+    /// The ID of the refresh that it waits for in step 2.
     pub barrier: Option<u64>,
     /// The files that were taken out of `files` to drop their pages around held reads.
     pub partly_locked: Vec<InodeId>,
@@ -35,7 +33,6 @@ impl Grant {
             reply,
             locked,
             files,
-            drained: 0,
             unknown: BTreeSet::new(),
             queries: 0,
             error: None,

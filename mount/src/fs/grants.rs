@@ -8,13 +8,12 @@
 //! So does rereading a mapped page that another mount has changed, because it may announce writes
 //! to another file. SQLite's readers learn of a checkpoint that way, after taking their lock.
 //!
-//! A grant has three steps, and skips the files that have had a lease since an earlier grant:
+//! A grant has two steps, and skips the files that have had a lease since an earlier grant:
 //!
-//! 1. Wait until the pages of a lost session are gone, because their stores are rejected.
-//! 2. Fetch the attributes, which shows whether the file has changed.
-//! 3. Refresh the files that have.
+//! 1. Fetch the attributes, which shows whether the file has changed.
+//! 2. Refresh the files that have.
 //!
-//! Step 2 recalls the delegation of the file's writer, but waits for a silent one only in the
+//! Step 1 recalls the delegation of the file's writer, but waits for a silent one only in the
 //! locked file. Any other loses its pages instead, so that only its own users wait; see also
 //! `kernel_cache/detours.rs`. A file without pages is *idle* if nobody has used it since the last
 //! time. It is then recalled only if its writer may have released the lock, and a lock that cannot
@@ -22,7 +21,7 @@
 //!
 //! A delayed read keeps its pages locked, so two of them would block each other's refreshes. Only
 //! one is therefore delayed at a time. The others are held, and repeated after it. In their files,
-//! step 3 drops just the remaining pages.
+//! step 2 drops just the remaining pages.
 
 use dfs_client::Call;
 use dfs_client::internal::{acquisitions, data_lifetime, has_lease, inspect_attributes};
@@ -35,7 +34,6 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::call_owner::CallOwner;
 use super::grant_state::Grant;
-use super::kernel_cache::DrainScope;
 use super::mmap::barriers::{Pending, parts_around};
 use super::request_state::Reread;
 use super::requests::{KernelInvalidation, Reply};
@@ -76,12 +74,11 @@ impl Fs {
         let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
         files.retain(|&ino| ino != read.ino && self.kernel_cache.has_pages(ino));
         let Some(delayed) = self.grants.delayed_read().filter(|_| !files.is_empty()) else {
-            let grant = Grant { drained: files.len(), ..Grant::new(reply, read.ino, files) };
-            return self.begin_grant(now, token, grant);
+            return self.begin_grant(now, token, Grant::new(reply, read.ino, files));
         };
         self.start_after(delayed, Pending::new(token, read.context, read.request.clone()));
         self.request_states.entry(token).or_default().reread = Some(read);
-        // Its step 3 may be blocked on the pages of this read, so start that again.
+        // Its step 2 may be blocked on the pages of this read, so start that again.
         if self.grants.take_barrier_of(delayed) {
             let grant = self.pending_grant(delayed);
             grant.files.append(&mut grant.partly_locked);
@@ -91,22 +88,12 @@ impl Fs {
 
     fn begin_grant(&mut self, now: Time, token: u64, grant: Grant) {
         self.grants.by_token.insert(token, grant);
-        self.drain_for_grant(now, token);
+        self.query_for_grant(now, token);
         self.newly_blocked.extend(self.grants.by_token.contains_key(&token).then_some(token));
     }
 
-    /// Continues step 1, and starts step 2.
-    pub(super) fn drain_for_grant(&mut self, now: Time, token: u64) {
-        while let grant = self.pending_grant(token)
-            && let Some(&ino) = grant.files.get(grant.drained)
-        {
-            grant.drained += 1;
-            if self.mappings.barriers().is_fenced(ino) {
-                let id = self.mappings.next_drain_id();
-                self.pending_grant(token).barrier = Some(id);
-                return self.kernel_cache.drain(now, id, ino, DrainScope::File);
-            }
-        }
+    /// Starts step 1.
+    pub(super) fn query_for_grant(&mut self, now: Time, token: u64) {
         let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
         (grant.barrier, grant.partly_locked) = (None, Vec::new());
         for &ino in &grant.files {
@@ -182,7 +169,7 @@ impl Fs {
         }
     }
 
-    /// Starts step 3 once all queries are answered.
+    /// Starts step 2 once all queries are answered.
     fn refresh_for_grant(&mut self, now: Time, token: u64) {
         let grant = self.grants.by_token.get_mut(&token).expect("the grant is in progress");
         if grant.queries > 0 {
@@ -196,7 +183,7 @@ impl Fs {
         grant.unknown.iter().for_each(|ino| self.kernel_cache.mark_stale(now, *ino, 0..u64::MAX));
         // The reply itself waits for the refresh of the locked file.
         grant.files.retain(|ino| *ino != grant.locked);
-        let id = self.mappings.next_drain_id();
+        let id = self.mappings.next_barrier_id();
         grant.barrier = Some(id);
         if grant.is_read() {
             let parts = self.parts_around_held_reads(token);

@@ -153,7 +153,7 @@ impl Fs {
                     tracing::debug!(recall = id, "the recall is complete");
                     self.core.on_invalidated(now, id);
                 } else if let Some(token) = self.grants.take_barrier(id) {
-                    self.drain_for_grant(now, token);
+                    self.query_for_grant(now, token);
                 } else {
                     self.with_mappings(now, |mappings, facts| mappings.on_drained(facts, id));
                 }

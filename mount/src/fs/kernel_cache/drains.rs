@@ -52,20 +52,15 @@ const VISIT_WAIT: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum DrainScope {
     /// The dirty pages in the bytes `start..end`. Direct I/O waits for queued writebacks itself.
-    Bytes {
-        start: u64,
-        end: u64,
-    },
+    Bytes { start: u64, end: u64 },
     /// The whole file, for a request that holds its inode lock.
     LockedFile,
+    /// The whole file.
     File,
     /// Like `File`, but the pages may stay cached.
     Stores,
     /// Like `File`, for the pages in the bytes `start..end`.
-    Evicted {
-        start: u64,
-        end: u64,
-    },
+    Evicted { start: u64, end: u64 },
 }
 
 impl DrainScope {

@@ -41,29 +41,20 @@ pub fn is_close(request: &Request) -> bool {
 /// The work that a barrier holds back.
 #[derive(Debug)]
 pub enum Blocked {
+    /// A request that has not started.
     Request(Pending),
     /// The recall of a write delegation. If an exclusive claim takes the delegation's place, the
     /// recall goes ahead, which takes its `id`, and the barrier holds back the claim's release.
-    Recall {
-        id: Option<u64>,
-        ino: InodeId,
-        is_claimed: bool,
-    },
+    Recall { id: Option<u64>, ino: InodeId, is_claimed: bool },
     /// The discarding of twins.
     Eviction(Eviction),
     /// A flush for the mount process.
-    Flush {
-        token: u64,
-    },
+    Flush { token: u64 },
     /// The reply to a page fault for which no space could be reserved yet.
-    Space {
-        token: u64,
-    },
+    Space { token: u64 },
     /// Writebacks of pages dirtied before the session was lost. All of them are rejected, because
     /// the kernel may use the handle of any process that maps the file, so the writer is unknown.
-    StaleWritebacks {
-        ino: InodeId,
-    },
+    StaleWritebacks { ino: InodeId },
 }
 
 impl Blocked {

@@ -39,7 +39,7 @@ impl Diff {
         })
     }
 
-    /// The ranges of adjacent changed pages. Each has no twin, or lies within one slot. `twin_of`
+    /// The ranges of adjacent changed pages. Each has no twin, or lies within one of the file's slots. `twin_of`
     /// gets the offset and the new bytes of each page.
     pub fn changed_pages(&self, twin_of: impl Fn(u64, &[u8]) -> Option<Vec<u8>>) -> Vec<Diff> {
         let mut ranges: Vec<(Range<usize>, Option<Vec<u8>>)> = Vec::new();

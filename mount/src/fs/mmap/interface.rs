@@ -18,6 +18,7 @@ pub(crate) struct Facts<'a> {
     pub now: Time,
     /// The cluster's protocol level, once it is known.
     pub level: Option<Level>,
+    /// Whether the session's lease is valid. It expires a few seconds into an outage.
     pub has_lease: bool,
     /// Whether the kernel takes a page for clean as soon as it has queued a copy. `munmap` then does
     /// not wait for the mount. That is so before Linux 6.16.
@@ -36,7 +37,7 @@ pub(crate) struct FileFacts {
     pub delegation: WriteDelegation,
     /// Whether the write delegation can end only with a recall, or with the session.
     pub is_pinned: bool,
-    /// Whether a lease shows that no other mount has changed the file since it was last seen.
+    /// Whether any delegation shows that no other mount has changed the file since it was seen.
     pub is_leased: bool,
     pub is_under_quota: bool,
     pub may_have_holes: bool,
@@ -70,98 +71,58 @@ impl WriteDelegation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// The read waits for space for the stores into its pages.
-    Reservation {
-        request: u64,
-    },
+    Reservation { request: u64 },
     /// The writeback looks for later writes to its bytes.
-    LateStores {
-        request: u64,
-    },
-    Claim {
-        number: u64,
-    },
+    LateStores { request: u64 },
+    /// A claim is requested or released.
+    Claim { number: u64 },
 }
 
 #[derive(Debug)]
 pub(crate) enum Action {
-    // Requests
     /// The request has begun to wait for the kernel, and thus for later requests.
-    Waiting {
-        token: u64,
-    },
+    Waiting { token: u64 },
+    /// Start a request that was held.
     Start(Pending),
-    Reply {
-        token: u64,
-        reply: Reply,
-    },
+    /// Send a reply.
+    Reply { token: u64, reply: Reply },
     /// Start the mount process's flush, or fail it.
-    Flush {
-        token: u64,
-        result: Result<(), Status>,
-    },
+    Flush { token: u64, result: Result<(), Status> },
 
-    // The kernel's cache. Each `id` comes back in `on_drained`.
-    Drain {
-        id: u64,
-        ino: InodeId,
-        scope: DrainScope,
-    },
+    /// Drain the file. This `id` and the next two come back in `on_drained`.
+    Drain { id: u64, ino: InodeId, scope: DrainScope },
     /// Like `Drain`, but the pages may stay. A bystander is a file other than the locked one.
-    DrainForUnlock {
-        id: u64,
-        ino: InodeId,
-        is_bystander: bool,
-    },
-    /// Check whether the drain waits for a request that waits for its recall.
-    WatchDrain {
-        id: u64,
-        ino: InodeId,
-    },
-    DropParts {
-        id: u64,
-        parts: Vec<KernelInvalidation>,
-    },
+    DrainForUnlock { id: u64, ino: InodeId, is_bystander: bool },
+    /// Have these pages written back and dropped.
+    DropParts { id: u64, parts: Vec<KernelInvalidation> },
+    /// Call `on_deadlock` if the drain waits for a write that may be waiting for its recall.
+    WatchDrain { id: u64, ino: InodeId },
     /// Drop these pages soon, and before any reply that opens or locks the file.
-    MarkStale {
-        ino: InodeId,
-        bytes: Range<u64>,
-    },
+    MarkStale { ino: InodeId, bytes: Range<u64> },
 
-    // The client
+    /// Make a client call. The result comes back in `on_call_done`.
     Call(Purpose, Call),
-    /// The result comes back in `on_written`.
-    Write {
-        token: u64,
-        handle: Handle,
-        writeback: Writeback,
-    },
-    FreeSpace {
-        bytes: u64,
-    },
+    /// Write the changes of a writeback. The result comes back in `on_written`.
+    Write { token: u64, handle: Handle, writeback: Writeback },
+    /// Release reserved space.
+    FreeSpace { bytes: u64 },
     /// Request the write delegation, unless another session has the file open.
     RequestDelegation(InodeId),
+    /// Keep the write delegation until it is recalled.
     PinDelegation(InodeId),
     /// Go on with the recall of the write delegation.
-    Recall {
-        id: u64,
-        ino: InodeId,
-    },
+    Recall { id: u64, ino: InodeId },
     /// Keep the leader from giving up on the recall.
-    RecallProgress {
-        id: u64,
-    },
+    RecallProgress { id: u64 },
 
-    // Reports
     /// From now on, the loss of this machine could lose stores.
     MayHaveStores,
     /// The mount holds stores that the kernel takes for written.
     Detached(InodeId),
+    /// Such stores have been written, or have failed.
     DetachedDone(InodeId),
-    StoresLost {
-        ino: InodeId,
-        status: Status,
-        is_detached: bool,
-    },
+    /// Fail the file's next sync.
+    StoresLost { ino: InodeId, status: Status, is_detached: bool },
     /// A safeguard has intervened. This is its label in the metrics.
     Count(&'static str),
 }

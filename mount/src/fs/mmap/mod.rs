@@ -137,20 +137,13 @@ impl Mappings {
         match *request {
             Request::Open { mode, .. } | Request::Create { mode, .. } => mode.write,
             Request::Write { kind: WriteKind::Mapped, .. } => true,
-            Request::Read { ino, .. }
-            | Request::Write { ino, .. }
-            | Request::SetAttributes { ino, .. }
-            | Request::Truncate { ino, .. }
-            | Request::Allocate { ino, .. }
-            | Request::Seek { ino, .. } => may_have_stores(ino),
-            Request::Copy { from, to, .. } => may_have_stores(from.0) || may_have_stores(to.0),
             // These can concern other files than their own.
             Request::SetLock { .. }
             | Request::Flush { .. }
             | Request::Release { .. }
             | Request::Rename { .. }
             | Request::Sync { .. } => true,
-            _ => false,
+            _ => ordering::accessed_files(request).any(may_have_stores),
         }
     }
 
@@ -222,7 +215,7 @@ impl Mappings {
     /// Drops all mappable pages. Later ones get twins, and later unlocks drain their files, because
     /// the write delegations are about to end without a recall.
     pub fn begin_handover(&mut self, facts: &Facts) {
-        self.handover_sequence = Some(self.twins.last_sequence());
+        self.handover_sequence = Some(self.twins.table().last_sequence());
         self.dirty_files(facts).into_iter().for_each(|ino| self.drop_pages(ino));
     }
 
@@ -232,7 +225,7 @@ impl Mappings {
 
     /// The twins of the pages that the kernel has read since [`Self::begin_handover`].
     pub fn twins_for_successor(&self) -> Vec<u8> {
-        self.twins.encode_since(self.handover_sequence.unwrap_or(0))
+        self.twins.table().encode_since(self.handover_sequence.unwrap_or(0))
     }
 
     /// Called when a successor serves the handles.

@@ -22,6 +22,21 @@ use super::interface::{Action, Facts, WriteDelegation};
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Reply, Request, WriteKind};
 
+/// The files whose data the request reads or changes.
+pub(super) fn accessed_files(request: &Request) -> impl Iterator<Item = InodeId> {
+    let files = match *request {
+        Request::Copy { from, to, .. } => [Some(from.0), Some(to.0)],
+        Request::Read { ino, .. }
+        | Request::Write { ino, .. }
+        | Request::SetAttributes { ino, .. }
+        | Request::Truncate { ino, .. }
+        | Request::Allocate { ino, .. }
+        | Request::Seek { ino, .. } => [Some(ino), None],
+        _ => [None, None],
+    };
+    files.into_iter().flatten()
+}
+
 impl Mappings {
     /// Returns the request if it may start now. Otherwise an action starts or answers it.
     pub fn admit(&mut self, facts: &Facts, mut pending: Pending) -> Option<Pending> {
@@ -123,8 +138,8 @@ impl Mappings {
         id
     }
 
-    /// An ID for a drain or refresh that another part of the mount waits for.
-    pub fn next_drain_id(&mut self) -> u64 {
+    /// An ID for a refresh that another part of the mount waits for.
+    pub fn next_barrier_id(&mut self) -> u64 {
         self.barriers.next_id()
     }
 
@@ -250,13 +265,7 @@ impl Mappings {
                 .detached(file)
                 .any(|(_, it)| it.overlaps(&(range.offset..range.end()))),
             Request::Rename { .. } => (facts.moves_file)(request, file),
-            Request::Copy { from, to, .. } => from.0 == file || to.0 == file,
-            Request::Write { ino, .. }
-            | Request::SetAttributes { ino, .. }
-            | Request::Truncate { ino, .. }
-            | Request::Allocate { ino, .. }
-            | Request::Seek { ino, .. } => ino == file,
-            _ => false,
+            _ => accessed_files(request).any(|ino| ino == file),
         }
     }
 
@@ -266,16 +275,7 @@ impl Mappings {
     fn awaited_claim(&self, request: &Request) -> Option<InodeId> {
         let is_shared =
             |ino: &InodeId| self.claims.stage(*ino).is_some() && !self.barriers.is_claimed(*ino);
-        match *request {
-            Request::Copy { from, to, .. } => [from.0, to.0].into_iter().find(is_shared),
-            Request::Read { ino, .. }
-            | Request::Write { ino, .. }
-            | Request::SetAttributes { ino, .. }
-            | Request::Truncate { ino, .. }
-            | Request::Allocate { ino, .. }
-            | Request::Seek { ino, .. } => Some(ino).filter(is_shared),
-            _ => None,
-        }
+        accessed_files(request).find(is_shared)
     }
 
     /// Fails the calls that wait for the file's stores or claim. A release or recall cannot fail.

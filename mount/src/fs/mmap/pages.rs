@@ -181,7 +181,7 @@ impl Mappings {
 
     /// Keeps the twins within their budget.
     pub fn evict_twins(&mut self, facts: &Facts, ino: InodeId) {
-        if self.twins.memory() > self.twin_budget / 2
+        if self.twins.table().memory() > self.twin_budget / 2
             && let file = (facts.file)(ino)
             && !file.delegation.is_held()
             && self.may_rely_on_delegation(facts, &file)
@@ -210,7 +210,7 @@ impl Mappings {
     /// How long to hold a read that would add twins while too many wait for eviction.
     fn read_delay(&self, token: u64) -> Option<Duration> {
         let limit = self.twin_budget + (self.twin_budget / 2).max(BACKLOG_BYTES_MIN);
-        let memory = self.twins.memory();
+        let memory = self.twins.table().memory();
         if memory < limit {
             return None;
         }

@@ -27,14 +27,10 @@ pub struct RequestState {
 pub enum PageChange {
     /// A file was opened for writing. The inode is `None` for a create, whose reply supplies it.
     Opened(Option<InodeId>, OpenMode),
+    /// The kernel has read these pages.
     Read(InodeId, ByteRange),
     /// Data was written. If `cached`, the write may have added new pages to the page cache.
-    Written {
-        ino: InodeId,
-        offset: u64,
-        bytes: Bytes,
-        cached: bool,
-    },
+    Written { ino: InodeId, offset: u64, bytes: Bytes, cached: bool },
     /// A range was punched, zeroed or truncated. The kernel zeroes that range in partially covered
     /// pages, so their twins must be zeroed too.
     Zeroed(InodeId, Range<u64>),

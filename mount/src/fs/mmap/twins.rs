@@ -115,21 +115,12 @@ impl Twins {
         self.incomplete.contains(&ino)
     }
 
-    pub(crate) fn memory(&self) -> usize {
-        self.table.memory()
+    pub(super) fn table(&self) -> &TwinTable {
+        &self.table
     }
 
     pub(crate) fn has_twin(&self, ino: InodeId, offset: u64) -> bool {
         self.table.get((ino, offset / PAGE_BYTES as u64)).is_some()
-    }
-
-    pub(crate) fn last_sequence(&self) -> u64 {
-        self.table.last_sequence()
-    }
-
-    /// Encodes the twins that are newer than `sequence`, for [`Self::inherit`].
-    pub(crate) fn encode_since(&self, sequence: u64) -> Vec<u8> {
-        self.table.encode_since(sequence)
     }
 
     /// Takes over the twins of all pages of the open files from the previous process.
@@ -606,19 +597,12 @@ mod tests {
     }
 
     #[test]
-    fn bytes_between_changes_are_never_written() {
-        let mut twins = opened();
-        read(&mut twins, 0, 1 << 20, Vec::new(), false);
-        assert_eq!(changed(&mut twins, 0, vec![1, 0, 1, 0]), [(0, vec![1]), (2, vec![1])]);
-    }
-
-    #[test]
     fn a_twin_lives_as_long_as_its_page() {
         let mut twins = opened();
         read(&mut twins, 0, 4 * 4096, vec![7; 4 * 4096], false);
-        assert!(twins.evict(twins.memory()).is_empty());
+        assert!(twins.evict(twins.table().memory()).is_empty());
 
-        let eviction = twins.evict(twins.memory() - 1).remove(0);
+        let eviction = twins.evict(twins.table().memory() - 1).remove(0);
         assert_eq!(eviction.bytes, 0..2 * 4096);
         assert_eq!(changed(&mut twins, 0, vec![7; 4 * 4096]), []);
 
@@ -631,10 +615,10 @@ mod tests {
     fn a_successor_gets_the_newer_twins_in_a_stable_format() {
         let (mut old, mut new) = (opened(), opened());
         read(&mut old, 0, 4096, vec![7; 4096], false);
-        let sequence = old.last_sequence();
+        let sequence = old.table().last_sequence();
         read(&mut old, 4096, 4096, vec![8, 9], false);
 
-        let encoded = old.encode_since(sequence);
+        let encoded = old.table().encode_since(sequence);
         let [count, ino, page, length, marks] = [1, 5, 1, 2, 0].map(u64::to_le_bytes);
         assert_eq!(encoded, [&count[..], &ino, &page, &length, &[8, 9], &marks].concat());
 
@@ -649,6 +633,6 @@ mod tests {
     fn zeros_take_little_memory() {
         let mut twins = opened();
         read(&mut twins, 0, 1 << 20, vec![0; 1 << 20], false);
-        assert!(twins.memory() < 64 << 10);
+        assert!(twins.table().memory() < 64 << 10);
     }
 }

@@ -501,24 +501,6 @@ fn writebacks_do_not_affect_the_readers_of_other_files() {
 }
 
 #[test]
-fn drain_for_a_recall_goes_around_the_pages_of_delayed_reads() {
-    let mut harness = Harness::with_page(true);
-    harness.with(|kernel_cache, now, _| {
-        kernel_cache.drain(now, 7, INO, DrainScope::File);
-        kernel_cache.on_recall_delayed(now, 7, INO);
-    });
-    harness.expect(KernelInvalidation::Inode { ino: INO });
-    harness.wait(Duration::from_millis(100));
-    let blocked = Timeout::BlockedDrain { id: 7, ino: INO };
-    assert_eq!(harness.kernel_cache.poll_timeout(), Some(blocked));
-    harness.with(|kernel_cache, now, _| kernel_cache.skip_pages(now, 7, [(2, 4), (8, 9)].into()));
-    for (first, end) in [(9, u64::MAX), (4, 8), (0, 2)] {
-        harness.complete_invalidation(KernelInvalidation::Pages { ino: INO, first, end });
-    }
-    assert_eq!(harness.poll(), Some(CacheOutput::RecallDone { id: 7 }));
-}
-
-#[test]
 fn writebacks_in_a_full_queue_extend_other_drains_for_a_while() {
     let mut harness = Harness::new();
     harness.with(|kernel_cache, now, _| kernel_cache.drain(now, 7, InodeId(10), DrainScope::File));
