@@ -19,7 +19,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
@@ -423,9 +422,10 @@ impl MappedSpace {
 
 #[cfg(test)]
 mod tests {
-    use crate::fs::requests::Handle;
+    use bytes::Bytes;
 
     use super::*;
+    use crate::fs::requests::Handle;
 
     #[test]
     fn reserved_ranges_are_split_off_and_written_first() {

@@ -147,7 +147,7 @@ impl World {
         outcome
     }
 
-    fn op_once(&mut self, op: Op) -> Result<OpReply, Status> {
+    pub(super) fn op_once(&mut self, op: Op) -> Result<OpReply, Status> {
         self.op_once_of(SESSION, op)
     }
 

@@ -1,4 +1,4 @@
-//! Mapped arrays that are larger than the shadow copies.
+//! Mapped arrays that are larger than the twins.
 
 use std::fs;
 use std::sync::Barrier;
