@@ -8,7 +8,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Cookie, InodeId};
 use dfs_proto::wire::namespace::DirectoryEntry;
 
-use crate::fs::mmap::diff::Diff;
+use crate::fs::mmap::diff::{Diff, Writeback};
 use crate::fs::mmap::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{Handle, Reply, Token};
 
@@ -153,7 +153,7 @@ impl translate::Translator {
         parts: Vec<(u64, Bytes)>,
     ) {
         let parts = parts.into_iter().map(Diff::plain).collect();
-        let writeback = translate::Writeback { ino, offset, length, sync, parts };
+        let writeback = Writeback { ino, offset, length, sync, parts };
         self.write_back(Token(token), handle, writeback)
     }
 }

@@ -24,10 +24,10 @@ mod mappings;
 mod max_replicas;
 pub mod mmap;
 mod name_checks;
-mod ordering;
 pub(crate) mod profile;
 mod readers;
 pub(crate) mod recorder;
+mod request_order;
 mod request_path;
 mod request_state;
 pub mod requests;
@@ -57,8 +57,8 @@ use grant_state::Grants;
 use kernel_cache::names::check_state::NameCheck;
 use kernel_cache::names::rename_race::RenameRaces;
 use mmap::Mappings;
-use ordering::RequestOrder;
 use recorder::Recorder;
+use request_order::RequestOrder;
 
 /// An action for the driver.
 #[derive(Debug)]

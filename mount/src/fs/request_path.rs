@@ -1,15 +1,19 @@
 //! The way of a kernel request through [`Fs`], and that of its reply.
 
+use std::collections::BTreeSet;
+
 use dfs_client::Call;
+use dfs_proto::posix::pages::touched;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
+use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::Query;
 
 use super::call_owner::CallOwner;
 use super::mmap::barriers::Pending;
 use super::request_state::{RequestState, Reread};
-use super::requests::{Context, Reply, Request};
+use super::requests::{Context, Reply, Request, Token};
 use super::{Fs, grant_state, max_replicas, with_leases};
 
 impl Fs {
@@ -50,8 +54,8 @@ impl Fs {
         }
     }
 
-    /// Fetches a data version that the kernel cache needs before the request starts. The client then
-    /// holds a delegation, so it answers from its cache.
+    /// Fetches a data version that the kernel cache needs before the request starts. The client
+    /// then holds a delegation, so it answers from its cache.
     fn probe_data_version(&mut self, now: Time, request: &Request) {
         let probed = with_leases(&self.core, now, |leases| {
             self.kernel_cache.inode_to_probe(now, request, leases)
@@ -126,6 +130,89 @@ impl Fs {
 
         let is_exceeded = max_replicas::is_exceeded(self.max_replicas?, request, self.core.map());
         is_exceeded.then_some(Status::NotPermitted)
+    }
+
+    fn start_in_order(&mut self, now: Time, pending: Pending) {
+        let earlier =
+            self.order.add_direct_read(&pending).or_else(|| self.preceding_request(&pending));
+        if let Some(earlier) = earlier {
+            return self.start_after(earlier, pending);
+        }
+
+        let admitted = match self.mappings.involves(&pending.request) {
+            true => self.with_mappings(now, |mappings, facts| mappings.admit(facts, pending)),
+            false => Some(pending),
+        };
+        if let Some(pending) = admitted {
+            self.translate(pending);
+        }
+    }
+
+    /// Starts a request that has nothing left to wait for.
+    pub(super) fn translate(&mut self, pending: Pending) {
+        let Pending { token, context, request, interrupted, .. } = pending;
+        match request {
+            Request::Flush { ino, handle, key }
+                if self.environment.is_durable
+                    && self.mappings.twins().is_open_for_writing(handle) =>
+            {
+                self.translator.sync_and_close(Token(token), ino, handle, key)
+            }
+            _ => self.translator.on_request(token, context, request),
+        }
+
+        if interrupted {
+            self.translator.on_interrupt(token);
+        }
+    }
+
+    pub(super) fn start_after(&mut self, earlier: u64, pending: Pending) {
+        self.newly_blocked.push(pending.token);
+        self.order.followers.entry(earlier).or_default().push(pending);
+    }
+
+    /// Called when the reply to `token` is sent. Returns whether any request was waiting for it.
+    pub(super) fn start_followers(&mut self, now: Time, token: u64) -> bool {
+        let Some(followers) = self.order.followers.remove(&token) else { return false };
+        followers.into_iter().for_each(|pending| self.start_in_order(now, pending));
+        true
+    }
+
+    /// The requests that have yet to reach the translator.
+    pub(super) fn held_requests(&self) -> impl Iterator<Item = &Pending> {
+        self.order.followers.values().flatten().chain(self.mappings.barriers().requests())
+    }
+
+    /// The ranges of a file's pages that held reads keep locked.
+    pub(super) fn held_pages(&self, file: InodeId) -> BTreeSet<(u64, u64)> {
+        let pages = |pending: &Pending| match pending.request {
+            Request::Read { ino, range, paged: true, .. } if ino == file => {
+                Some(touched(range.offset, range.end()))
+            }
+            _ => None,
+        };
+        self.held_requests().filter_map(pages).collect()
+    }
+
+    /// The request whose reply this one must wait for.
+    fn preceding_request(&self, pending: &Pending) -> Option<u64> {
+        let closed_file = |close: &Pending| match close.request {
+            Request::Release { .. } => self.mappings.unlocked_file(&close.request),
+            // A new process may get the killed one's owner ID, and must not lose its locks.
+            Request::Flush { ino, .. } if self.order.abandoned_closes.contains(&close.token) => {
+                Some(ino)
+            }
+            _ => None,
+        };
+        let ino = match pending.request {
+            Request::SetLock { ino, .. } | Request::TestLock { ino, .. } => ino,
+            Request::Release { .. } => closed_file(pending)?,
+            _ => return self.kernel_cache.preceding_write(&pending.request),
+        };
+
+        // close(2) does not wait for RELEASE, so the application takes the lock for released.
+        let closes = self.held_requests().filter(|it| closed_file(it) == Some(ino));
+        closes.map(|close| close.token).filter(|close| *close < pending.token).max()
     }
 
     /// Called when the reply is ready. It may have to wait for a grant, or for space.

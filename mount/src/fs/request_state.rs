@@ -1,5 +1,4 @@
-//! What [`crate::fs::Fs`] must know of a request when its reply is ready. Most requests need no such
-//! state.
+//! What [`crate::fs::Fs`] must know of a request when its reply is ready. Most need no state.
 
 use std::collections::BTreeMap;
 

@@ -278,6 +278,25 @@ pub enum Request {
 }
 
 impl Request {
+    pub(crate) fn is_close(&self) -> bool {
+        matches!(self, Request::Flush { .. } | Request::Release { .. })
+    }
+
+    /// The files whose data the request reads or changes.
+    pub(crate) fn accessed_files(&self) -> impl Iterator<Item = InodeId> {
+        let files = match *self {
+            Request::Copy { from, to, .. } => [Some(from.0), Some(to.0)],
+            Request::Read { ino, .. }
+            | Request::Write { ino, .. }
+            | Request::SetAttributes { ino, .. }
+            | Request::Truncate { ino, .. }
+            | Request::Allocate { ino, .. }
+            | Request::Seek { ino, .. } => [Some(ino), None],
+            _ => [None, None],
+        };
+        files.into_iter().flatten()
+    }
+
     /// Whether the thread may have gone on without waiting for this request.
     pub(crate) fn may_be_background(&self) -> bool {
         matches!(

@@ -443,8 +443,8 @@ impl KernelCache {
         self.write_back_recalls.insert(id);
     }
 
-    /// Makes the kernel write back and drop these pages. Emits [`CacheOutput::RecallDone`] with `id`
-    /// on completion or after `timeout`.
+    /// Makes the kernel write back and drop these pages. Emits [`CacheOutput::RecallDone`] with
+    /// `id` on completion or after `timeout`.
     pub fn drop_parts(
         &mut self,
         now: Time,

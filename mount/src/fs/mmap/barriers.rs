@@ -34,10 +34,6 @@ impl Pending {
     }
 }
 
-pub fn is_close(request: &Request) -> bool {
-    matches!(request, Request::Flush { .. } | Request::Release { .. })
-}
-
 /// The work that a barrier holds back.
 #[derive(Debug)]
 pub enum Blocked {
@@ -100,10 +96,8 @@ pub struct Barriers {
 impl Barriers {
     /// Whether writebacks of this file's mapped pages are rejected.
     pub fn is_fenced(&self, ino: InodeId) -> bool {
-        self.blocked.values().any(|blocked| match blocked {
-            Blocked::StaleWritebacks { ino: fenced } => *fenced == ino,
-            _ => false,
-        })
+        let mut all = self.blocked.values();
+        all.any(|it| matches!(*it, Blocked::StaleWritebacks { ino: fenced } if fenced == ino))
     }
 
     /// Lets the claim that is being requested replace the file's recalled write delegation.
@@ -190,15 +184,11 @@ impl Barriers {
 
     /// Marks a blocked request as interrupted. Returns `false` if no barrier is holding it.
     pub fn interrupt(&mut self, token: u64) -> bool {
-        for blocked in self.blocked.values_mut() {
-            if let Blocked::Request(Pending { token: delayed, interrupted, .. }) = blocked
-                && *delayed == token
-            {
-                *interrupted = true;
-                return true;
-            }
-        }
-        false
+        let held = self.blocked.values_mut().find_map(|blocked| match blocked {
+            Blocked::Request(pending) if pending.token == token => Some(pending),
+            _ => None,
+        });
+        held.map(|pending| pending.interrupted = true).is_some()
     }
 
     /// Removes the barrier that holds a matching request.

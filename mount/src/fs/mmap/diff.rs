@@ -1,5 +1,6 @@
 //! The changes in written-back pages, and the ways to write them.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::LazyLock;
 
@@ -8,9 +9,22 @@ use dfs_proto::internal::WRITE_IF_SINCE;
 use dfs_proto::level::Level;
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
+use dfs_proto::types::InodeId;
 
 /// Up to this many runs in adjacent pages are written one by one, which needs no read.
 const PLAIN_RUNS_MAX: usize = 4;
+
+/// The kernel's writeback of `length` bytes at `offset`, reduced to its modified ranges.
+#[derive(Debug)]
+pub(crate) struct Writeback {
+    pub ino: InodeId,
+    pub offset: u64,
+    pub length: u32,
+    /// Commit the data before replying.
+    pub sync: bool,
+    /// The ranges that are not submitted yet.
+    pub parts: VecDeque<Diff>,
+}
 
 /// New data for a range of a file.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,7 +53,7 @@ impl Diff {
         })
     }
 
-    /// The ranges of adjacent changed pages. Each has no twin, or lies within one of the file's slots. `twin_of`
+    /// The ranges of adjacent changed pages. Each has no twin, or lies within one slot. `twin_of`
     /// gets the offset and the new bytes of each page.
     pub fn changed_pages(&self, twin_of: impl Fn(u64, &[u8]) -> Option<Vec<u8>>) -> Vec<Diff> {
         let mut ranges: Vec<(Range<usize>, Option<Vec<u8>>)> = Vec::new();

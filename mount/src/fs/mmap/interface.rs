@@ -9,9 +9,9 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use super::barriers::Pending;
+use super::diff::Writeback;
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Handle, KernelInvalidation, Reply, Request};
-use crate::fs::translate::Writeback;
 
 /// What the rest of the mount knows when an event occurs.
 pub(crate) struct Facts<'a> {
@@ -20,8 +20,8 @@ pub(crate) struct Facts<'a> {
     pub level: Option<Level>,
     /// Whether the session's lease is valid. It expires a few seconds into an outage.
     pub has_lease: bool,
-    /// Whether the kernel takes a page for clean as soon as it has queued a copy. `munmap` then does
-    /// not wait for the mount. That is so before Linux 6.16.
+    /// Whether the kernel takes a page for clean as soon as it has queued a copy. `munmap` then
+    /// does not wait for the mount. That is so before Linux 6.16.
     pub queues_writebacks: bool,
     pub file: &'a dyn Fn(InodeId) -> FileFacts,
     /// Whether the request is a write that bypasses the page cache.

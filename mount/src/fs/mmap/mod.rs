@@ -143,7 +143,7 @@ impl Mappings {
             | Request::Release { .. }
             | Request::Rename { .. }
             | Request::Sync { .. } => true,
-            _ => ordering::accessed_files(request).any(may_have_stores),
+            _ => request.accessed_files().any(may_have_stores),
         }
     }
 

@@ -17,25 +17,10 @@ use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 
 use super::Mappings;
-use super::barriers::{Awaited, Blocked, Pending, is_close};
+use super::barriers::{Awaited, Blocked, Pending};
 use super::interface::{Action, Facts, WriteDelegation};
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Reply, Request, WriteKind};
-
-/// The files whose data the request reads or changes.
-pub(super) fn accessed_files(request: &Request) -> impl Iterator<Item = InodeId> {
-    let files = match *request {
-        Request::Copy { from, to, .. } => [Some(from.0), Some(to.0)],
-        Request::Read { ino, .. }
-        | Request::Write { ino, .. }
-        | Request::SetAttributes { ino, .. }
-        | Request::Truncate { ino, .. }
-        | Request::Allocate { ino, .. }
-        | Request::Seek { ino, .. } => [Some(ino), None],
-        _ => [None, None],
-    };
-    files.into_iter().flatten()
-}
 
 impl Mappings {
     /// Returns the request if it may start now. Otherwise an action starts or answers it.
@@ -161,7 +146,7 @@ impl Mappings {
         }
 
         match self.barriers.take(id) {
-            Some(Blocked::Request(it)) if !is_close(&it.request) => {
+            Some(Blocked::Request(it)) if !it.request.is_close() => {
                 self.fail(it.token, Status::TimedOut)
             }
             // A close releases its locks in any case.
@@ -265,17 +250,17 @@ impl Mappings {
                 .detached(file)
                 .any(|(_, it)| it.overlaps(&(range.offset..range.end()))),
             Request::Rename { .. } => (facts.moves_file)(request, file),
-            _ => accessed_files(request).any(|ino| ino == file),
+            _ => request.accessed_files().any(|ino| ino == file),
         }
     }
 
     /// The file whose claim must be released before the request starts. The leader lets claimants
-    /// pass each other, so the request could otherwise miss another claimant's stores. Nobody passes
-    /// an exclusive claim.
+    /// pass each other, so the request could otherwise miss another claimant's stores. Nobody
+    /// passes an exclusive claim.
     fn awaited_claim(&self, request: &Request) -> Option<InodeId> {
         let is_shared =
             |ino: &InodeId| self.claims.stage(*ino).is_some() && !self.barriers.is_claimed(*ino);
-        accessed_files(request).find(is_shared)
+        request.accessed_files().find(is_shared)
     }
 
     /// Fails the calls that wait for the file's stores or claim. A release or recall cannot fail.
@@ -310,7 +295,7 @@ impl Mappings {
     /// Gives up a held request, and returns whether it has. A close stays, because it must release
     /// its locks, and only after the stores that they protect.
     pub fn abandon(&mut self, token: u64) -> bool {
-        self.barriers.take_request(|it| it.token == token && !is_close(&it.request)).is_some()
+        self.barriers.take_request(|it| it.token == token && !it.request.is_close()).is_some()
     }
 
     fn fail(&mut self, token: u64, status: Status) {

@@ -1,7 +1,7 @@
 //! Makes sure that a page never outlives its [twin](super::twins).
 //!
-//! Either the mount has the twin of every page that can be stored into, or it holds the file's write
-//! delegation. So:
+//! Either the mount has the twin of every page that can be stored into, or it holds the file's
+//! write delegation. So:
 //!
 //! - The first open that makes a file mappable drops the pages that were cached before it.
 //! - A twin is evicted only once the kernel has dropped its page. Reads of the file slow down if
@@ -11,8 +11,8 @@
 //! - Near the limit of a quota, the leader holds a write until all delegations there are returned.
 //!   If that write blocks the recall's drain, an exclusive claim takes the delegation's place.
 //!
-//! A file that no other mount has open need not lose its pages, so the mount asks for its delegation
-//! before it would drop many.
+//! A file that no other mount has open need not lose its pages, so the mount asks for its
+//! delegation before it would drop many.
 
 use std::time::Duration;
 

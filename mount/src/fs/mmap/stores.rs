@@ -24,12 +24,11 @@ use dfs_proto::wire::internal::store_claims::STORE_CLAIMS_SINCE;
 
 use super::Mappings;
 use super::claims::Stage;
-use super::diff::Diff;
+use super::diff::{Diff, Writeback};
 use super::interface::{Action, Facts, Purpose, WriteDelegation};
 use super::pages::has_exclusive_claims;
 use super::writeback_queue::{Conditions, Cover, QueuedWriteback, State, Step};
 use crate::fs::requests::{Reply, Request};
-use crate::fs::translate::Writeback;
 
 /// The error for stores that would undo what another mount has written. It is `EIO`.
 pub(super) const OVERTAKEN: Status = Status::RightLost;

@@ -69,7 +69,7 @@ pub struct Twins {
     incomplete: BTreeSet<InodeId>,
     /// Mappable files whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
-    /// Mappable files that have had no pages before this offset since they were punched or truncated.
+    /// Mappable files that have had no pages before this offset since a punch or truncation.
     emptied: BTreeMap<InodeId, u64>,
     /// The pages for [`Self::take_zeroed`].
     zeroed: BTreeSet<(InodeId, u64)>,

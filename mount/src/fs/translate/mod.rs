@@ -45,7 +45,7 @@ use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, WriteAt};
 
 use crate::fs::ledger::{Entry, Mark};
-use crate::fs::mmap::diff::Diff;
+use crate::fs::mmap::diff::{Diff, Writeback};
 use crate::fs::mmap::reservations::UsesMapping;
 use crate::fs::requests::{
     Context, DOT_ENTRIES, Handle, Listing, Reply, Request, Token, WriteKind,
@@ -68,7 +68,6 @@ use subtrees::Subtrees;
 pub use calls::Effect;
 pub use create_race::MayOpen;
 pub use owner_only::HasPrivilege;
-pub(crate) use partial_writes::Writeback;
 pub use set_id::KeepsSetgid;
 pub(crate) use snapshots::ReadOnlyProbe;
 pub(crate) use subtrees::{Caller, Identify};

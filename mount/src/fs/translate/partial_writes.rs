@@ -5,33 +5,20 @@
 //! halved, which isolates the contended pages. Such a page is retried until that has cost as many
 //! requests as writing its runs, which cannot conflict.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_client::Call;
 use dfs_proto::limits::WRITE_PATCHES_MAX;
 use dfs_proto::status::Status;
-use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{OpReply, WriteAt};
 
 use super::calls::{CallId, Calls, Continuation, Effect};
-use crate::fs::mmap::diff::Diff;
+use crate::fs::mmap::diff::{Diff, Writeback};
 use crate::fs::requests::{Reply, Token};
 
 /// Maximum number of concurrent writes per writeback.
 const IN_FLIGHT_MAX: usize = 64;
-
-/// The kernel's writeback of `length` bytes at `offset`, reduced to its modified ranges.
-#[derive(Debug)]
-pub(crate) struct Writeback {
-    pub ino: InodeId,
-    pub offset: u64,
-    pub length: u32,
-    /// Commit the data before replying.
-    pub sync: bool,
-    /// The ranges that are not submitted yet.
-    pub parts: VecDeque<Diff>,
-}
 
 #[derive(Debug)]
 struct Progress {

@@ -28,7 +28,8 @@ const MIB: u64 = 1 << 20;
 const SIZE: u64 = 48 * PAGE;
 const ROW: u64 = PAGE / 2;
 
-fn create_under_quota(run: &mut Run, mount: Pid, bytes: u64) {
+/// Returns the client that has set the quota.
+fn create_under_quota(run: &mut Run, mount: Pid, bytes: u64) -> Pid {
     run.run_for(14 * SECOND);
     let top = run.create(mount, ROOT, "top", NewKind::Directory);
     run.run_for(SECOND);
@@ -38,6 +39,7 @@ fn create_under_quota(run: &mut Run, mount: Pid, bytes: u64) {
     let admin = run.start_client(run.plan.clients);
     run.call(admin, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
     run.create(mount, top, "array", NewKind::File);
+    admin
 }
 
 async fn open_array(kernel: &Kernel, flags: i32) -> Result<OpenFile, Status> {
@@ -57,16 +59,25 @@ async fn store_rows(kernel: &Kernel, mapping: Mapping, rank: u8) -> Result<(), S
     Ok(())
 }
 
-/// Starts with a sparse array that just fits into its quota.
-fn start_at_the_limit(seed: u64, linux: Linux, level: Level) -> (Run, [Pid; 2]) {
-    // These seeds let mounts buffer.
-    let (mut run, mounts) = start_with(1 + 6 * seed, linux, level, None);
-    create_under_quota(&mut run, mounts[0], SIZE);
+/// Opens the array, and earns its write delegation with some writes.
+async fn map_as_writer(kernel: &Kernel) -> Result<(OpenFile, Mapping), Status> {
+    let (file, mapping) = map_array(kernel).await?;
+    for _ in 0..8 {
+        kernel.write(file, WriteAt::Offset(0), vec![1].into()).await?;
+        kernel.sleep(Duration::from_millis(10)).await;
+    }
+    Ok((file, mapping))
+}
+
+/// Starts with a sparse array that just fits into its quota. Also returns the quota's owner.
+fn start_at_the_limit(seed: u64, linux: Linux, level: Level) -> (Run, [Pid; 2], Pid) {
+    let (mut run, mounts) = start_with(seed, linux, level, None);
+    let admin = create_under_quota(&mut run, mounts[0], SIZE);
     run_job(&mut run, mounts[0], async |kernel| {
         let ino = kernel.walk(ROOT, &["top", "array"].map(name)).await?;
         kernel.setattr(ino, SetAttributes { size: Some(SIZE), ..Default::default() }).await
     });
-    (run, mounts)
+    (run, mounts, admin)
 }
 
 fn check_rows(run: &mut Run, mount: Pid) {
@@ -92,9 +103,9 @@ fn a_recall_that_its_own_write_blocks_keeps_all_rows() {
     expect_claims(20, |seed, linux| {
         let mut random = Random::new(seed);
         let level = if random.below(5) == 0 { Level::new(29) } else { Level::OWN };
-        let (mut run, mounts) = start_at_the_limit(seed, linux, level);
+        let (mut run, mounts, _) = start_at_the_limit(seed, linux, level);
         let (file, _) = run_job(&mut run, mounts[0], async |kernel| {
-            let (file, mapping) = map_array(&kernel).await?;
+            let (file, mapping) = map_as_writer(&kernel).await?;
             store_rows(&kernel, mapping, 0).await.map(|()| (file, mapping))
         });
 
@@ -119,9 +130,9 @@ fn a_recall_that_its_own_write_blocks_keeps_all_rows() {
 #[test]
 fn a_lock_shows_the_stores_that_wait_at_the_limit() {
     expect_claims(10, |seed, linux| {
-        let (mut run, mounts) = start_at_the_limit(seed, linux, Level::OWN);
+        let (mut run, mounts, _) = start_at_the_limit(seed, linux, Level::OWN);
         run_job(&mut run, mounts[0], async |kernel| {
-            let (file, mapping) = map_array(&kernel).await?;
+            let (file, mapping) = map_as_writer(&kernel).await?;
             locked(&kernel, file, async {
                 store_rows(&kernel, mapping, 0).await?;
                 store_rows(&kernel, mapping, 1).await
@@ -142,9 +153,9 @@ fn a_lock_shows_the_stores_that_wait_at_the_limit() {
 #[test]
 fn a_sync_and_an_operation_on_the_tree_wait_for_the_stores_at_the_limit() {
     expect_claims(10, |seed, linux| {
-        let (mut run, [holder, _]) = start_at_the_limit(seed, linux, Level::OWN);
+        let (mut run, [holder, _], admin) = start_at_the_limit(seed, linux, Level::OWN);
         let file = run_job(&mut run, holder, async |kernel| {
-            let (file, mapping) = map_array(&kernel).await?;
+            let (file, mapping) = map_as_writer(&kernel).await?;
             store_rows(&kernel, mapping, 0).await.map(|()| file)
         });
 
@@ -152,7 +163,6 @@ fn a_sync_and_an_operation_on_the_tree_wait_for_the_stores_at_the_limit() {
             0 => Call::Query(Query::Sync(SyncStage::Begin)),
             _ => Call::Op(Op::Measure(Needs(ROOT))),
         };
-        let admin = run.start_client(run.plan.clients);
         run.call_ok(admin, call);
 
         let session = run.world.mount(holder).session();
@@ -166,7 +176,7 @@ fn a_sync_and_an_operation_on_the_tree_wait_for_the_stores_at_the_limit() {
 fn no_claimant_passes_the_claim_that_replaces_a_delegation() {
     expect_claims(12, |seed, _| {
         let linux = [Linux::V4_18, Linux::V6_1, Linux::V6_12][seed as usize % 3];
-        let (mut run, [holder, absent]) = start_at_the_limit(seed, linux, Level::OWN);
+        let (mut run, [holder, absent], _) = start_at_the_limit(seed, linux, Level::OWN);
         let mapping = run_job(&mut run, absent, async |kernel| {
             let (file, mapping) = map_array(&kernel).await?;
             kernel.flush(file).await?;
@@ -183,11 +193,7 @@ fn no_claimant_passes_the_claim_that_replaces_a_delegation() {
         (0..3).for_each(|node| run.world.block(host, node));
         run.run_for(20 * SECOND);
         let file = run_job(&mut run, holder, async |kernel| {
-            // These writes earn the write delegation.
-            let (file, mapping) = map_array(&kernel).await?;
-            for _ in 0..8 {
-                kernel.write(file, WriteAt::Offset(0), vec![1].into()).await?;
-            }
+            let (file, mapping) = map_as_writer(&kernel).await?;
             store_rows(&kernel, mapping, 0).await.map(|()| file)
         });
         (0..3).for_each(|node| run.world.unblock(host, node));
