@@ -66,6 +66,13 @@ impl kernel_cache::KernelCache {
         self.inject_bug()
     }
 
+    /// Marks the upcoming recall `id` as the recall of a write delegation. Such a recall waits for
+    /// the page writeback even if requests hold page locks. That cannot deadlock, because none of
+    /// this mount's requests waits for the recall.
+    pub fn mark_write_recall(&mut self, id: u64) {
+        self.write_back_recalls.insert(id);
+    }
+
     pub fn write_back(&mut self, now: Time, id: u64, ino: InodeId, timeout: Duration) {
         self.drop_parts(now, id, vec![requests::KernelInvalidation::Inode { ino }], timeout)
     }

@@ -110,8 +110,6 @@ impl Fs {
                         "discarding a file's dirty mapped pages, if it has any"
                     );
                     mappings.fence(ino);
-                } else {
-                    mappings.drop_pages(ino);
                 }
             }
         });

@@ -227,6 +227,7 @@ impl Fs {
         if self.translator.forget(ino, count, may_lose) {
             self.kernel_cache.on_forget(ino);
             self.rename_races.forget(ino);
+            self.mappings.on_forget(ino);
         }
     }
 

@@ -134,7 +134,7 @@ pub struct KernelCache {
     /// Whether the mount may use [`KernelInvalidation::AllNames`].
     has_epochs: bool,
     /// Upcoming recalls that must wait for the writeback of dirty mapped pages.
-    write_back_recalls: BTreeSet<u64>,
+    pub(crate) write_back_recalls: BTreeSet<u64>,
     /// Whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`.
     can_map_uncached: bool,
     /// See [`KernelProfile::has_io_modes`].
@@ -434,13 +434,6 @@ impl KernelCache {
         self.invalidations.begin_recall(now, RecallId(id), vec![ino], conditions);
         self.advance(now);
         true
-    }
-
-    /// Marks the upcoming recall `id` as the recall of a write delegation. Such a recall waits for
-    /// the page writeback even if requests hold page locks. That cannot deadlock, because none of
-    /// this mount's requests waits for the recall.
-    pub fn mark_write_recall(&mut self, id: u64) {
-        self.write_back_recalls.insert(id);
     }
 
     /// Makes the kernel write back and drop these pages. Emits [`CacheOutput::RecallDone`] with

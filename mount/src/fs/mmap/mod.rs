@@ -130,7 +130,7 @@ impl Mappings {
     /// Whether the request may concern a mapping. Any other need not be reported.
     pub fn involves(&self, request: &Request) -> bool {
         let may_have_stores = |ino| {
-            self.twins.is_mappable(ino)
+            self.twins.tracks(ino)
                 || self.writebacks.has_file(ino)
                 || self.claims.stage(ino).is_some()
         };
@@ -188,7 +188,7 @@ impl Mappings {
         self.claims.on_session_lost();
 
         for token in self.writebacks.waiting() {
-            self.on_attempt_done(facts, token, Err(Status::SessionGone));
+            self.on_written(facts, token, Err(Status::SessionGone), None);
         }
         for read in self.barriers.on_session_lost() {
             self.resume(facts, read);
@@ -203,6 +203,11 @@ impl Mappings {
         self.drain_first(ino, DrainScope::File, Blocked::StaleWritebacks { ino });
     }
 
+    /// Called when the kernel has evicted the inode.
+    pub fn on_forget(&mut self, ino: InodeId) {
+        self.twins.forget(ino);
+    }
+
     pub fn check_invariants(&self) {
         self.twins.check_invariants();
         self.space.check_invariants();
@@ -215,8 +220,12 @@ impl Mappings {
     /// Drops all mappable pages. Later ones get twins, and later unlocks drain their files, because
     /// the write delegations are about to end without a recall.
     pub fn begin_handover(&mut self, facts: &Facts) {
+        self.twins.forget_closed();
         self.handover_sequence = Some(self.twins.table().last_sequence());
-        self.dirty_files(facts).into_iter().for_each(|ino| self.drop_pages(ino));
+        for ino in self.dirty_files(facts) {
+            let id = self.barriers.next_id();
+            self.actions.push(Action::Drain { id, ino, scope: DrainScope::File });
+        }
     }
 
     pub fn cancel_handover(&mut self) {
@@ -233,8 +242,7 @@ impl Mappings {
         (self.twins, self.locks) = Default::default();
     }
 
-    /// Takes over the handles that are open for writing, and the twins if there are any. The caller
-    /// must then fence each file, or drop its pages.
+    /// Takes over the handles that are open for writing, and the twins if there are any.
     pub fn inherit(
         &mut self,
         handles: impl Iterator<Item = (Handle, InodeId, OpenMode)>,
@@ -242,12 +250,6 @@ impl Mappings {
     ) {
         handles.for_each(|(handle, ino, mode)| self.twins.open(handle, Some(ino), mode));
         self.twins.inherit(twins);
-    }
-
-    /// Has the kernel write the file's pages back and drop them. Nothing waits for that.
-    pub fn drop_pages(&mut self, ino: InodeId) {
-        let id = self.barriers.next_id();
-        self.actions.push(Action::Drain { id, ino, scope: DrainScope::File });
     }
 }
 

@@ -3,7 +3,8 @@
 //! Either the mount has the twin of every page that can be stored into, or it holds the file's
 //! write delegation. So:
 //!
-//! - The first open that makes a file mappable drops the pages that were cached before it.
+//! - The first open that makes a file mappable drops the pages that were cached before it, unless
+//!   their twins remain from an earlier open.
 //! - A twin is evicted only once the kernel has dropped its page. Reads of the file slow down if
 //!   that falls behind.
 //! - A page without a twin pins the delegation, so that it ends only with a recall or with the
@@ -146,7 +147,9 @@ impl Mappings {
             return self.twins.on_write_back(ino);
         }
 
-        if self.may_rely_on_delegation(facts, &file) && self.pin_delegation(ino, &file) {
+        let may_keep = !self.twins.lacks_twins(ino)
+            || self.may_rely_on_delegation(facts, &file) && self.pin_delegation(ino, &file);
+        if may_keep {
             self.actions.push(Action::MayHaveStores);
         } else {
             self.actions.push(Action::MarkStale { ino, bytes: 0..u64::MAX });
@@ -170,7 +173,7 @@ impl Mappings {
     fn delegation_for_open(&self, facts: &Facts, request: &Request) -> Option<InodeId> {
         let Request::Open { ino, mode } = *request else { return None };
         let may_keep_pages = mode.read && mode.write && !mode.direct && !mode.truncate;
-        if !may_keep_pages || self.twins.is_mappable(ino) {
+        if !may_keep_pages || self.twins.tracks(ino) {
             return None;
         }
 
@@ -181,7 +184,11 @@ impl Mappings {
 
     /// Keeps the twins within their budget.
     pub fn evict_twins(&mut self, facts: &Facts, ino: InodeId) {
-        if self.twins.table().memory() > self.twin_budget / 2
+        let is_half_full = |it: &Self| it.twins.table().memory() > it.twin_budget / 2;
+        if is_half_full(self) {
+            self.twins.forget_closed();
+        }
+        if is_half_full(self)
             && let file = (facts.file)(ino)
             && !file.delegation.is_held()
             && self.may_rely_on_delegation(facts, &file)

@@ -126,7 +126,7 @@ impl Mappings {
         };
 
         match error {
-            Some(status) => self.on_attempt_done(facts, token, Err(status)),
+            Some(status) => self.on_written(facts, token, Err(status), None),
             None => self.write(facts, token),
         }
     }
@@ -166,15 +166,7 @@ impl Mappings {
         if let Some(parts) = unwritten {
             self.writebacks.set_parts(token, parts);
         }
-        self.on_attempt_done(facts, token, result);
-    }
 
-    pub(super) fn on_attempt_done(
-        &mut self,
-        facts: &Facts,
-        token: u64,
-        result: Result<(), Status>,
-    ) {
         let QueuedWriteback { ino, session, .. } = *self.queued(token);
         if let Err(status) = result
             && is_transient(status)

@@ -151,8 +151,8 @@ impl TwinTable {
         true
     }
 
-    pub fn check_invariants(&self, is_mappable: impl Fn(InodeId) -> bool) {
-        assert!(self.pages.keys().all(|(ino, _)| is_mappable(*ino)));
+    pub fn check_invariants(&self, is_tracked: impl Fn(InodeId) -> bool) {
+        assert!(self.pages.keys().all(|(ino, _)| is_tracked(*ino)));
         assert_eq!(self.memory, self.pages.values().map(Twin::memory).sum::<usize>());
         assert!(self.kept.len() <= self.pages.len());
         assert_eq!(self.kept.len() == self.pages.len(), self.kept_memory == self.memory);

@@ -61,12 +61,14 @@ pub(crate) struct Eviction {
 /// The twins, and the open files that may need them.
 #[derive(Debug, Default)]
 pub struct Twins {
-    /// Handles open for writing. Only these can back a writable shared mapping.
+    /// The handles that are open for writing.
     writable: BTreeMap<Handle, WritableFile>,
     /// The same handles, by inode.
     files: BTreeMap<InodeId, BTreeSet<Handle>>,
     /// Mappable files that may have cached pages without a twin.
     incomplete: BTreeSet<InodeId>,
+    /// Files that are no longer mappable, but whose pages all still have their twins.
+    closed: BTreeSet<InodeId>,
     /// Mappable files whose pages have been used since [`Self::on_clean`].
     used: BTreeSet<InodeId>,
     /// Mappable files that have had no pages before this offset since a punch or truncation.
@@ -113,6 +115,22 @@ impl Twins {
     /// Whether the file may have cached pages without twins.
     pub(crate) fn lacks_twins(&self, ino: InodeId) -> bool {
         self.incomplete.contains(&ino)
+    }
+
+    /// Whether the file's pages may have twins.
+    pub(super) fn tracks(&self, ino: InodeId) -> bool {
+        self.is_mappable(ino) || self.closed.contains(&ino)
+    }
+
+    /// Discards the file's twins if it is closed.
+    pub(super) fn forget(&mut self, ino: InodeId) {
+        if self.closed.remove(&ino) {
+            self.discard_twins(ino, 0..u64::MAX);
+        }
+    }
+
+    pub(super) fn forget_closed(&mut self) {
+        self.closed.clone().into_iter().for_each(|ino| self.forget(ino));
     }
 
     pub(super) fn table(&self) -> &TwinTable {
@@ -196,6 +214,7 @@ impl Twins {
         request: &Request,
         has_write_delegation: impl Fn(InodeId) -> bool,
     ) -> Option<PageChange> {
+        request.accessed_files().for_each(|ino| self.forget(ino));
         if let Request::Read { ino, paged: true, .. } | Request::Write { ino, .. } = request {
             self.emptied.remove(ino);
         }
@@ -321,6 +340,7 @@ impl Twins {
                     self.table.insert((ino, page_index), &bytes[from..to]);
                 }
             }
+            (Some(PageChange::Read(ino, _)), _) => self.forget(ino),
             (Some(PageChange::Zeroed(ino, range)), Reply::Done | Reply::Attributes(_)) => {
                 if range.start == 0 && self.is_mappable(ino) {
                     self.emptied.insert(ino, range.end - range.end % PAGE_BYTES as u64);
@@ -354,7 +374,7 @@ impl Twins {
 
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
-        self.table.check_invariants(|ino| self.is_mappable(ino));
+        self.table.check_invariants(|ino| self.tracks(ino));
         assert_eq!(self.writable.len(), self.files.values().map(BTreeSet::len).sum::<usize>());
         assert!(self.incomplete.iter().all(|ino| self.is_mappable(*ino)));
     }
@@ -377,7 +397,7 @@ impl Twins {
 
     pub(crate) fn open(&mut self, handle: Handle, ino: Option<InodeId>, mode: OpenMode) {
         let Some(ino) = ino else { return };
-        if mode.read && !self.is_mappable(ino) {
+        if mode.read && !self.is_mappable(ino) && !self.closed.remove(&ino) {
             self.incomplete.insert(ino);
         }
         if mode.read {
@@ -388,22 +408,22 @@ impl Twins {
         self.files.entry(ino).or_default().insert(handle);
     }
 
-    /// Removes a released handle, and discards the file's twins if this was the last
-    /// mappable handle. No writeback can still need the twins, because the kernel releases
-    /// a handle only after all its mappings are gone.
+    /// Removes a released handle. The kernel releases one only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
-        let Some(WritableFile { ino, .. }) = self.writable.remove(&handle) else { return };
+        let Some(WritableFile { ino, mode, .. }) = self.writable.remove(&handle) else { return };
         let Some(handles) = self.files.get_mut(&ino) else { return };
         handles.remove(&handle);
         if handles.is_empty() {
             self.files.remove(&ino);
         }
 
-        if !self.is_mappable(ino) {
-            self.incomplete.remove(&ino);
+        if mode.read && !self.is_mappable(ino) {
             self.used.remove(&ino);
             self.emptied.remove(&ino);
-            self.discard_twins(ino, 0..u64::MAX);
+            self.closed.insert(ino);
+            if self.incomplete.remove(&ino) || !self.has_twins(ino) {
+                self.forget(ino);
+            }
         }
     }
 

@@ -223,6 +223,31 @@ fn a_writable_open_keeps_many_older_pages_unless_another_mount_has_the_file_open
 }
 
 #[test]
+fn a_shared_array_within_the_limit_keeps_its_pages_between_programs() {
+    for (linux, is_read_between) in Linux::ALL.into_iter().zip([false, true].into_iter().cycle()) {
+        let (mut run, mounts, ino) = start_with_large_array(linux);
+        for mount in mounts {
+            run_job(&mut run, mount, async |kernel| open(&kernel, "array", O_RDONLY).await);
+        }
+        run_job(&mut run, mounts[0], async move |kernel| {
+            let file = open(&kernel, "array", O_RDWR).await?;
+            kernel.read(file, 0..MIB / 4).await?;
+            kernel.close(file).await?;
+            if is_read_between {
+                kernel.read(open(&kernel, "array", O_RDONLY).await?, MIB..2 * MIB).await?;
+            }
+            Ok(())
+        });
+
+        let (_, mapping) = run_job(&mut run, mounts[0], async |kernel| map_array(&kernel).await);
+
+        let cached = run.world.mount(mounts[0]).kernel().cached_bytes(ino);
+        assert_eq!(cached < MIB / 4, is_read_between, "{linux:?}");
+        run_job(&mut run, mounts[0], async move |kernel| kernel.store(mapping, 0, b"new").await);
+    }
+}
+
+#[test]
 fn stores_survive_simultaneous_truncations() {
     const SIZE: u64 = 30 * PAGE;
     for linux in Linux::ALL {
