@@ -383,7 +383,7 @@ fn truncate_after_failed_write_is_ignored() {
 
 /// The kernel may have cached the page before the file was opened for writing. The mount has no
 /// clean copy of that page to diff against, so it could not tell which bytes were modified. The
-/// mount must therefore make the kernel drop the page before granting a lock.
+/// mount must therefore make the kernel drop the page before it answers the open.
 #[test]
 fn disjoint_writes_to_precached_page_are_merged() {
     const PAGE: usize = 4096;
@@ -401,10 +401,10 @@ fn disjoint_writes_to_precached_page_are_merged() {
     world.call_as(1, USER, Request::Lookup { parent: ROOT, name: b"f".to_vec() });
     let reader = world.open_on(1, ino, false);
     world.invalidations.clear();
-    let mut page = read(&mut world, reader);
+    read(&mut world, reader);
     let handle = world.open_on(1, ino, true);
-    let drop_pages = KernelInvalidation::Inode { ino };
-    assert!(!world.invalidations.contains(&drop_pages), "the kernel still has the page");
+    assert!(world.invalidations.contains(&KernelInvalidation::Pages { ino, first: 0, end: 1 }));
+    let mut page = read(&mut world, handle);
     // Each application locks only its own eight bytes.
     let kind = LockKind::Fcntl;
     let range = LockRange { first: 0, last: 7 };
@@ -412,9 +412,6 @@ fn disjoint_writes_to_precached_page_are_merged() {
     let wait = LockWait::Never;
     let lock = SetLock { kind, key: 1, range, mode, wait, pid: 1 };
     assert_eq!(world.call_as(1, USER, Request::SetLock { ino, handle, lock }), Reply::Done);
-    if world.invalidations.contains(&drop_pages) {
-        page = read(&mut world, handle);
-    }
     page[0] = 1;
     world.write(ino, neighbor, 8, &[2], WriteKind::At);
     let bytes = Bytes::from(page);

@@ -149,6 +149,7 @@ fn a_twin_stays_until_its_page_is_dropped() {
 #[test]
 fn a_claim_replaces_a_delegation_whose_drain_is_blocked() {
     let (mut scene, _) = Scene::open(WriteDelegation::Valid);
+    scene.file.is_pinned = true;
     scene.read(0);
     assert_eq!(written_bytes(&scene.write_back()), PAGE as usize);
     let writeback = scene.token;
@@ -162,7 +163,7 @@ fn a_claim_replaces_a_delegation_whose_drain_is_blocked() {
         [Action::Recall { id: 9, .. }]
     ));
 
-    scene.file.delegation = WriteDelegation::None;
+    scene.file = FileFacts::default();
     let actions = scene.on(|mappings, facts| mappings.on_written(facts, writeback, Ok(()), None));
     assert!(matches!(actions[..], [Action::Reply { .. }]), "the claim outlasts the writeback");
     let actions = scene.on(|mappings, facts| mappings.on_drained(facts, id));
