@@ -80,6 +80,9 @@ impl Mappings {
     pub fn advance_writebacks(&mut self, facts: &Facts) -> bool {
         let mut has_work = false;
         for ino in self.writebacks.files() {
+            // On a slow link, a writeback can outlast the lease. The leader limits this extension.
+            self.note_recall_progress(ino);
+
             let is_delegated = (facts.file)(ino).delegation.is_held();
             let conditions = Conditions {
                 cover: self.cover(facts, ino),
@@ -179,7 +182,6 @@ impl Mappings {
         let writeback = self.writebacks.remove(token);
         let is_detached = writeback.state.is_detached();
         self.on_progress(facts.now);
-        self.note_recall_progress(ino);
         if is_detached {
             self.requests.remove(&token);
             self.actions.push(Action::DetachedDone(ino));

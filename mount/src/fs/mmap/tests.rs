@@ -53,16 +53,10 @@ impl Scene {
         self.mappings.advance_writebacks(&facts);
         self.mappings.check_invariants();
 
-        let is_note = |it: &Action| {
-            matches!(
-                it,
-                Action::Count(_)
-                    | Action::Waiting { .. }
-                    | Action::MayHaveStores
-                    | Action::RecallProgress { .. }
-            )
-        };
-        self.mappings.take_actions().into_iter().filter(|it| !is_note(it)).collect()
+        let mut actions = self.mappings.take_actions();
+        actions.retain(|it| !matches!(it, Action::Count(_) | Action::Waiting { .. }));
+        actions.retain(|it| !matches!(it, Action::MayHaveStores));
+        actions
     }
 
     fn request(&mut self, request: Request) -> Vec<Action> {
@@ -101,7 +95,9 @@ impl Scene {
     }
 
     fn answer(&mut self, actions: &[Action], reply: dfs_client::Reply) -> Vec<Action> {
-        let Some(&Action::Call(purpose, _)) = actions.last() else { panic!("{actions:?}") };
+        let call =
+            |it: &Action| if let Action::Call(purpose, _) = *it { Some(purpose) } else { None };
+        let purpose = actions.iter().find_map(call).expect("a call");
         self.on(|mappings, facts| mappings.on_call_done(facts, purpose, Ok(reply)))
     }
 }
@@ -156,7 +152,9 @@ fn a_claim_replaces_a_delegation_whose_drain_is_blocked() {
 
     scene.file.delegation = WriteDelegation::Recalled;
     let actions = scene.on(|mappings, facts| mappings.on_recall(facts, 9, INO));
-    let [Action::Drain { id, .. }, Action::WatchDrain { .. }] = actions[..] else { panic!() };
+    let [Action::Drain { id, .. }, _, Action::RecallProgress { id: 9 }] = actions[..] else {
+        panic!("{actions:?}")
+    };
     let claim = scene.on(|mappings, facts| mappings.on_deadlock(facts, id, &[]));
     assert!(matches!(
         scene.answer(&claim, dfs_client::Reply::Done)[..],
