@@ -57,6 +57,7 @@ use grant_state::Grants;
 use kernel_cache::names::check_state::NameCheck;
 use kernel_cache::names::rename_race::RenameRaces;
 use mmap::Mappings;
+use mmap::barriers::Blocked;
 use recorder::Recorder;
 use request_order::RequestOrder;
 
@@ -288,7 +289,7 @@ impl Fs {
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
         if matches!(call, Call::Flush) {
             self.core.prepare_final_flush(now);
-            self.with_mappings(now, |mappings, facts| mappings.on_flush(facts, token));
+            self.with_mappings(now, |it, facts| it.resume(facts, Blocked::Flush { token }));
         } else {
             self.call(now, CallOwner::Process { token }, call);
         }

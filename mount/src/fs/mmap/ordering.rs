@@ -49,11 +49,6 @@ impl Mappings {
         None
     }
 
-    /// Holds the mount process's flush until the detached stores are written.
-    pub fn on_flush(&mut self, facts: &Facts, token: u64) {
-        self.resume(facts, Blocked::Flush { token });
-    }
-
     /// The files that must be drained although the request is about another.
     fn other_drains(&mut self, facts: &Facts, request: &Request) -> Vec<(InodeId, DrainScope)> {
         if let Request::Rename { .. } = request {
@@ -155,7 +150,7 @@ impl Mappings {
     }
 
     /// Continues work that has stopped waiting for the kernel.
-    pub(super) fn resume(&mut self, facts: &Facts, mut blocked: Blocked) {
+    pub fn resume(&mut self, facts: &Facts, mut blocked: Blocked) {
         if let Blocked::Request(pending) = &mut blocked
             && let Some((ino, scope)) = pending.undrained.pop()
         {

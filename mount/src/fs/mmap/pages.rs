@@ -11,9 +11,7 @@
 //!   session. The recall drops those pages first, and so does a direct write.
 //! - Near the limit of a quota, the leader holds a write until all delegations there are returned.
 //!   If that write blocks the recall's drain, an exclusive claim takes the delegation's place.
-//!
-//! A file that no other mount has open need not lose its pages, so the mount asks for its
-//! delegation before it would drop many.
+//! - A file that no other mount has open gets its delegation instead of losing many pages.
 
 use std::time::Duration;
 
@@ -197,7 +195,9 @@ impl Mappings {
             self.actions.push(Action::RequestDelegation(ino));
         }
 
-        for eviction in self.twins.evict(self.twin_budget) {
+        // A handover needs a moment without drains, so it slows reads down instead for a while.
+        let budget = self.twin_budget * if self.handover_sequence.is_some() { 3 } else { 1 };
+        for eviction in self.twins.evict(budget) {
             tracing::debug!(?eviction, "dropping pages to free their twins");
             self.actions.push(Action::Count("evicted_pages"));
             self.delegation_requests.clear();
@@ -224,7 +224,7 @@ impl Mappings {
 
         let Some(PageChange::Read(ino, _)) = self.requests.get(&token)?.pages else { return None };
         let delay = READ_DELAY_MAX.min(READ_DELAY * (memory / limit) as u32);
-        self.barriers.is_evicting(ino).then_some(delay)
+        (self.barriers.is_evicting(ino) || self.handover_sequence.is_some()).then_some(delay)
     }
 
     /// Returns whether the recall must wait for stores. If so, [`Action::Recall`] follows.
