@@ -283,6 +283,8 @@ impl Shared {
         await_locks()?;
         self.flush_while_serving()?;
         for pause in PAUSES_MS.map(Duration::from_millis) {
+            // A pause would block the writeback that an invalidation in progress is waiting for.
+            self.poll(pause, |server, _| server.fs.is_idle().then_some(()));
             await_locks()?;
             if self.pause(mount, session, pause, locks) {
                 self.flush(PAUSED_FLUSH_TIMEOUT)?;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::thread;
+use std::time::Duration;
 
 use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::{Cluster, Mount, require, wait_until, with_private_descriptors};
@@ -13,6 +14,17 @@ use super::{TIMEOUT, open, replace};
 
 const ROW: usize = 2048;
 const SIZE: usize = 32 * ROW;
+/// A mount refuses to be replaced while recalls of its dirty pages follow each other without a gap.
+const TIME_BETWEEN_SYNCS: Duration = Duration::from_millis(30);
+
+/// Ends the ranks even after a panic, because their scope waits for them.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}
 
 /// Counts up in every second row. Returns the first row that has lost its count, if any.
 fn count(path: &Path, rank: usize, rounds: &AtomicU32, stops: &AtomicBool) -> Option<usize> {
@@ -31,6 +43,7 @@ fn count(path: &Path, rank: usize, rounds: &AtomicU32, stops: &AtomicBool) -> Op
         // The other rank's commits then meet the dirty pages of the replaced mount.
         if rank == 1 {
             mapping.sync().unwrap();
+            thread::sleep(TIME_BETWEEN_SYNCS);
         }
     }
 
@@ -51,6 +64,7 @@ fn replacement_keeps_the_rows_of_another_mount() {
         let mut processes = vec![first];
         thread::scope(|scope| {
             let (paths, rounds, stops) = (&paths, &rounds, &stops);
+            let stop = StopOnDrop(stops);
             let ranks = [0, 1]
                 .map(|rank| scope.spawn(move || count(&paths[rank], rank, &rounds[rank], stops)));
             for _ in 0..3 {
@@ -61,7 +75,7 @@ fn replacement_keeps_the_rows_of_another_mount() {
                 processes.push(replace(&cluster, &processes[0]));
             }
 
-            stops.store(true, SeqCst);
+            drop(stop);
             assert_eq!(ranks.map(|rank| rank.join().unwrap()), [None; 2]);
         });
 
