@@ -14,8 +14,8 @@ use super::{TIMEOUT, open, replace};
 
 const ROW: usize = 2048;
 const SIZE: usize = 32 * ROW;
-/// A mount refuses to be replaced while recalls of its dirty pages follow each other without a gap.
-const TIME_BETWEEN_SYNCS: Duration = Duration::from_millis(30);
+/// A mount may refuse to be replaced while recalls of its dirty pages leave no gap.
+const TIME_BETWEEN_SYNCS: Duration = Duration::from_millis(100);
 
 /// Ends the ranks even after a panic, because their scope waits for them.
 struct StopOnDrop<'a>(&'a AtomicBool);
