@@ -15,6 +15,8 @@ use crate::status::Status;
 use crate::types::{ByteRange, ChunkHash};
 
 const GROUP: u64 = VERIFY_GROUP_BYTES as u64;
+/// The values of subtrees of this size are stored too. A proof then takes 8 merges instead of 57.
+const BLOCK: u64 = 8 * GROUP;
 
 /// Extends `range` to whole groups, but not beyond the end of the chunk. Returns an empty range if
 /// `range` covers no byte of the chunk.
@@ -33,7 +35,8 @@ pub fn widen(range: ByteRange, total: u64) -> ByteRange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupHashes {
     total: u64,
-    groups: Box<[ChainingValue]>,
+    /// The values of the groups, followed by those of the complete blocks.
+    values: Box<[ChainingValue]>,
 }
 
 impl GroupHashes {
@@ -43,12 +46,18 @@ impl GroupHashes {
         if bytes.len() <= VERIFY_GROUP_BYTES {
             return None;
         }
-        let groups = bytes
-            .chunks(VERIFY_GROUP_BYTES)
-            .enumerate()
-            .map(|(index, group)| subtree_value(index as u64 * GROUP, group))
-            .collect();
-        Some(GroupHashes { total: bytes.len() as u64, groups })
+
+        let total = bytes.len() as u64;
+        // The root has no chaining value.
+        let blocks = if total > BLOCK { total / BLOCK } else { 0 };
+        let mut values = Vec::with_capacity((total.div_ceil(GROUP) + blocks) as usize);
+        for (index, group) in bytes.chunks(VERIFY_GROUP_BYTES).enumerate() {
+            values.push(subtree_value(index as u64 * GROUP, group));
+        }
+        for offset in (0..blocks).map(|block| block * BLOCK) {
+            values.push(merge(&values, total, Subtree { offset, length: BLOCK }));
+        }
+        Some(GroupHashes { total, values: values.into() })
     }
 
     /// The chunk's hash.
@@ -68,7 +77,7 @@ impl GroupHashes {
 
     /// Heap memory of this value, in bytes.
     pub fn heap_bytes(&self) -> usize {
-        std::mem::size_of_val(&*self.groups)
+        std::mem::size_of_val(&*self.values)
     }
 
     fn collect(&self, tree: Subtree, range: ByteRange, proof: &mut Vec<[u8; 32]>) {
@@ -88,11 +97,22 @@ impl GroupHashes {
     }
 
     fn value(&self, tree: Subtree) -> ChainingValue {
-        match tree.split() {
-            None => self.groups[(tree.offset / GROUP) as usize],
-            Some((left, right)) => {
-                merge_subtrees_non_root(&self.value(left), &self.value(right), Mode::Hash)
-            }
+        merge(&self.values, self.total, tree)
+    }
+}
+
+/// Computes the value of a subtree from the largest ones in `values`.
+fn merge(values: &[ChainingValue], total: u64, tree: Subtree) -> ChainingValue {
+    let block = (total.div_ceil(GROUP) + tree.offset / BLOCK) as usize;
+    if tree.length == BLOCK && block < values.len() {
+        return values[block];
+    }
+
+    match tree.split() {
+        None => values[(tree.offset / GROUP) as usize],
+        Some((left, right)) => {
+            let [left, right] = [left, right].map(|child| merge(values, total, child));
+            merge_subtrees_non_root(&left, &right, Mode::Hash)
         }
     }
 }

@@ -21,7 +21,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use dfs_proto::chunk_tree::{GroupHashes, widen};
-use dfs_proto::cluster::capacity::allocation;
+use dfs_proto::cluster::capacity::{allocation, group_hashes};
 use dfs_proto::compression::{StoredChunk, compress, decompress};
 use dfs_proto::limits::{CHUNK_OVERHEAD_BYTES, UPLOAD_OVERHEAD_BYTES, UPLOADS_PER_CHUNK_MAX};
 use dfs_proto::status::Status;
@@ -115,7 +115,9 @@ impl Chunk {
 
     /// Memory that the chunk takes, with its hashes and table entries.
     fn charge(&self) -> u64 {
-        let groups = self.groups.as_ref().map_or(0, GroupHashes::heap_bytes) as u64;
+        // This must match the namespace's charge, so the hashes of larger subtrees count as the
+        // node's overhead. They take up to 512 bytes per MiB.
+        let groups = self.groups.as_ref().map_or(0, |_| group_hashes(self.stored.length.into()));
         allocation(self.size())
             + groups
             + CHUNK_OVERHEAD_BYTES

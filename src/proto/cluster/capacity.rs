@@ -24,8 +24,8 @@
 use crate::cluster::map::ClusterMap;
 use crate::limits;
 
-/// A node's own overhead (code, Raft log, allocator tables, requests in flight): a fixed amount
-/// plus 1/32 of `--memory`.
+/// A node's own overhead (code, Raft log, allocator tables, inner hashes, requests in flight): a
+/// fixed amount plus 1/32 of `--memory`.
 const NODE_OVERHEAD_BYTES: u64 = 24 << 20;
 const NODE_OVERHEAD_DIVISOR: u64 = 32;
 /// Fraction (1/256) of the space taken by metadata if all file data is in full-size chunks. `df`
