@@ -122,7 +122,7 @@ mod tests {
         let truncate = Request::Truncate { ino, handle, set: SetAttributes::default() };
         for sends_getxattr in [false, true] {
             let mut writes = FailedWrites::default();
-            let mut states = RequestStates::new();
+            let mut states = RequestStates::default();
             let new = || RequestState { thread: THREAD, ..RequestState::default() };
             let mut first = new();
             writes.on_request(&mut states, &mut first, &write);

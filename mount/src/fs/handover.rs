@@ -237,8 +237,12 @@ impl Fs {
 
     /// Called after each input.
     pub(super) fn update_ledger(&mut self, now: Time) {
-        let changed_errors = self.translator.losses.errors.take_changed();
-        let changed_damage = self.translator.losses.publication.damage.take_changed();
+        let losses = &mut self.translator.losses;
+        while let Some(key) =
+            losses.errors.pop_changed().or_else(|| losses.publication.damage.pop_changed())
+        {
+            self.recorder.iter_mut().for_each(|recorder| recorder.outdated.push(key));
+        }
         let Some(mut recorder) = self.recorder.take() else {
             return self.translator.losses.relinked.clear();
         };
@@ -259,8 +263,6 @@ impl Fs {
             }
         }
 
-        outdated.extend(changed_errors);
-        outdated.extend(changed_damage);
         if now >= *next_sweep {
             *next_sweep = now + SWEEP_INTERVAL;
             outdated.extend(self.translator.locking_handles().map(Key::Handle));

@@ -141,7 +141,7 @@ impl Fs {
         Fs {
             core,
             kernel_cache,
-            request_states: RequestStates::new(),
+            request_states: RequestStates::default(),
             safeguard_actions: BTreeMap::new(),
             mappings: Mappings::new(&config, options.uses_mapping),
             progress_seen: 0,

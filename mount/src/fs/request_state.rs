@@ -1,13 +1,12 @@
 //! What [`crate::fs::Fs`] must know of a request when its reply is ready. Most need no state.
 
-use std::collections::BTreeMap;
-
+use dfs_proto::internal::IdMap;
 use dfs_proto::types::InodeId;
 
 use super::requests::{Context, Request};
 
 /// The state of in-flight requests, by token.
-pub type RequestStates = BTreeMap<u64, RequestState>;
+pub type RequestStates = IdMap<u64, RequestState>;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct RequestState {

@@ -102,7 +102,7 @@ pub struct Server {
     /// The file of each visit in progress, by ID.
     visits: BTreeMap<u64, InodeId>,
     /// Statistics of completed kernel requests, by operation.
-    tallies: BTreeMap<&'static str, Tally>,
+    tallies: IdMap<&'static str, Tally>,
     /// Requests and calls share one token sequence.
     next_token: u64,
     /// [`clock::suspended`] as of startup or the last handled suspend.
@@ -170,7 +170,7 @@ impl Server {
             notifier: None,
             notifications: 0,
             visits: BTreeMap::new(),
-            tallies: BTreeMap::new(),
+            tallies: IdMap::default(),
             next_token: 1,
             suspended: clock::suspended(clock::now()),
             stopped: false,
@@ -304,7 +304,8 @@ impl Server {
     }
 
     fn metrics(&self) -> String {
-        metrics::text(&self.fs, &self.tallies, self.requests.len())
+        let tallies = self.tallies.iter().map(|(kind, tally)| (*kind, tally.clone())).collect();
+        metrics::text(&self.fs, &tallies, self.requests.len())
             + &metrics::driver_text(&self.driver_options)
     }
 

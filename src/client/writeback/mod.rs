@@ -577,8 +577,8 @@ impl Writeback {
     pub(crate) fn due_commits(&self, cluster: &Cluster) -> Vec<CallId> {
         // This runs after every input, so scan the queue only if some file may be awaited.
         let is_any_awaited =
-            !self.waits.is_empty() || cluster.cache.delegations.is_returning_any_write();
-        if !cluster.io.is_ready() || self.commit_queue.may_wait() && !is_any_awaited {
+            || self.waits.has_urgent() || cluster.cache.delegations.is_returning_any_write();
+        if !cluster.io.is_ready() || self.commit_queue.may_wait() && !is_any_awaited() {
             return Vec::new();
         }
         self.commit_queue

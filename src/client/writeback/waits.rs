@@ -53,6 +53,13 @@ struct Wait {
 }
 
 impl Wait {
+    fn is_urgent(&self) -> bool {
+        !matches!(self.purpose, WaitPurpose::Flush(None) | WaitPurpose::Rename)
+            || self.files.len() < BULK_FLUSH_FILES_MIN
+    }
+}
+
+impl Wait {
     fn is_for_space(&self, ino: InodeId) -> bool {
         matches!(self.purpose, WaitPurpose::Write(written) if written != ino)
     }
@@ -148,10 +155,12 @@ impl Waits {
     /// Whether the file's commit should skip batching because a call waits for it. A flush or
     /// rename that still waits for many files does not count.
     pub(crate) fn is_urgent(&self, ino: InodeId) -> bool {
-        self.calls_waiting_for(ino).map(|call| &self.calls[&call]).any(|wait| {
-            !matches!(wait.purpose, WaitPurpose::Flush(None) | WaitPurpose::Rename)
-                || wait.files.len() < BULK_FLUSH_FILES_MIN
-        })
+        self.calls_waiting_for(ino).any(|call| self.calls[&call].is_urgent())
+    }
+
+    /// Whether [`Self::is_urgent`] holds for any file.
+    pub(crate) fn has_urgent(&self) -> bool {
+        self.calls.values().any(Wait::is_urgent)
     }
 
     /// Whether an fsync of this file is waiting.
@@ -190,10 +199,6 @@ impl Waits {
             self.remove_from_index(call, ino);
         }
         ready
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.files.is_empty()
     }
 
     fn remove_from_index(&mut self, call: CallId, ino: InodeId) {

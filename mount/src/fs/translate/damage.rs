@@ -3,7 +3,6 @@
 //! They form a tree whose leaves are the damaged inodes. A directory leaves it with its last leaf.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 
 use dfs_proto::types::InodeId;
 
@@ -131,8 +130,8 @@ impl Damage {
         repaired
     }
 
-    pub fn take_changed(&mut self) -> BTreeSet<Key> {
-        mem::take(&mut self.changed)
+    pub fn pop_changed(&mut self) -> Option<Key> {
+        self.changed.pop_first()
     }
 
     pub fn keys(&self) -> impl Iterator<Item = Key> {

@@ -1,7 +1,7 @@
 //! Remembers the directories in which the kernel has found each inode, so that a loss can be
 //! reported there. The cluster cannot be asked: it does not know a file whose creation was lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use dfs_proto::internal::IdMap;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
@@ -13,12 +13,21 @@ const KNOWN_LINKS_MAX: usize = 256;
 /// Stands for the directories of all further links.
 pub(super) const UNKNOWN: InodeId = InodeId(0);
 
+#[derive(Debug)]
+struct Inode {
+    /// Most inodes have no other link, and need no search.
+    link: Link,
+    /// The job that has last created or moved the inode, or opened it for writing.
+    writer: Job,
+    has_further_links: bool,
+}
+
 /// The links of the inodes that the kernel holds or that have buffered changes, and of the
 /// directories above them. A removed link stays, because its removal may be lost.
 #[derive(Debug, Default)]
 pub(crate) struct Parents {
-    /// Each with the job that has last created, moved or opened its inode for writing.
-    links: BTreeMap<Link, Job>,
+    inodes: IdMap<InodeId, Inode>,
+    further_links: BTreeSet<Link>,
     /// The current link of each entry. A rename request does not name its inodes.
     by_entry: IdMap<Entry, InodeId>,
     /// The number of links in each directory.
@@ -31,8 +40,13 @@ pub(crate) struct Parents {
 
 impl Parents {
     pub fn links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
-        let later = self.links.range(first_link(ino)..).map(|(link, _)| *link);
-        later.take_while(move |link| link.ino == ino)
+        let inode = self.inodes.get(&ino);
+        let further = inode.filter(|it| it.has_further_links).map(|_| self.further_links_of(ino));
+        inode.map(|inode| inode.link).into_iter().chain(further.into_iter().flatten())
+    }
+
+    fn further_links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
+        self.further_links.range(first_link(ino)..).copied().take_while(move |link| link.ino == ino)
     }
 
     pub fn inode_at(&self, entry: Entry) -> Option<InodeId> {
@@ -66,13 +80,11 @@ impl Parents {
     }
 
     pub fn writer(&self, ino: InodeId) -> Job {
-        let first = self.links.range(first_link(ino)..).next();
-        first.filter(|(link, _)| link.ino == ino).map_or(Job::UNKNOWN, |(_, job)| *job)
+        self.inodes.get(&ino).map_or(Job::UNKNOWN, |inode| inode.writer)
     }
 
     pub fn set_writer(&mut self, ino: InodeId, job: Job) {
-        let later = self.links.range_mut(first_link(ino)..);
-        later.take_while(|(link, _)| link.ino == ino).for_each(|(_, writer)| *writer = job);
+        self.inodes.entry(ino).and_modify(|inode| inode.writer = job);
     }
 
     pub fn on_removed(&mut self, entry: Entry) {
@@ -84,7 +96,7 @@ impl Parents {
     }
 
     pub fn directories(&self) -> impl Iterator<Item = InodeId> {
-        self.links.keys().filter(|link| link.is_directory).map(|link| link.ino)
+        self.inodes.select(|_, inode| inode.link.is_directory).map(|(ino, _)| *ino)
     }
 
     /// Records the result of a lookup, listing or creation. Returns whether the link is new.
@@ -161,20 +173,45 @@ impl Parents {
     }
 
     pub fn check_invariants(&self) {
-        assert_eq!(self.children.values().sum::<usize>(), self.links.len());
+        assert_eq!(self.children.values().sum::<usize>(), self.len());
+        assert!(self.further_links.iter().all(|link| self.inodes[&link.ino].has_further_links));
         for (entry, ino) in &*self.by_entry {
             assert!(self.links_of(*ino).any(|link| link.entry == *entry), "{ino} lacks {entry:?}");
         }
     }
 
+    fn len(&self) -> usize {
+        self.inodes.len() + self.further_links.len()
+    }
+
     fn add(&mut self, link: Link) -> bool {
-        let is_new = self.links.insert(link, self.writer(link.ino)).is_none();
+        let is_new = match self.inodes.get_mut(&link.ino) {
+            Some(inode) if inode.link == link => false,
+            Some(inode) => {
+                inode.has_further_links = true;
+                self.further_links.insert(link)
+            }
+            None => {
+                let inode = Inode { link, writer: Job::UNKNOWN, has_further_links: false };
+                self.inodes.insert(link.ino, inode).is_none()
+            }
+        };
         *self.children.entry(link.entry.directory).or_default() += usize::from(is_new);
         is_new
     }
 
     fn remove(&mut self, link: Link) {
-        self.links.remove(&link);
+        let successor = self.links_of(link.ino).nth(1);
+        let inode = self.inodes.get_mut(&link.ino).expect("the link is known");
+        if inode.link != link {
+            self.further_links.remove(&link);
+        } else if let Some(successor) = successor {
+            self.further_links.remove(&successor);
+            inode.link = successor;
+        } else {
+            self.inodes.remove(&link.ino);
+        }
+
         let count = self.children.get_mut(&link.entry.directory).expect("the link was counted");
         *count -= 1;
         if *count == 0 {
@@ -217,7 +254,7 @@ mod tests {
 
             let has_unknown = parents.links_of(ino).any(|link| link.entry.directory == UNKNOWN);
             assert_eq!(has_unknown, count > KNOWN_LINKS_MAX);
-            assert_eq!(parents.links.len(), count.min(KNOWN_LINKS_MAX + 1));
+            assert_eq!(parents.len(), count.min(KNOWN_LINKS_MAX + 1));
         }
     }
 
@@ -229,7 +266,7 @@ mod tests {
             parents.forget(InodeId(number), |ino| ino.0 + 5 > number);
 
             assert_eq!(parents.links_of(InodeId((number - 4).max(10))).count(), 1);
-            assert!(parents.links.len() <= 10);
+            assert!(parents.len() <= 10);
         }
     }
 }

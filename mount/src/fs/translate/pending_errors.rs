@@ -2,7 +2,6 @@
 //! not known makes more fsyncs fail, never fewer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
@@ -133,8 +132,8 @@ impl PendingErrors {
         self.has_ever_lost
     }
 
-    pub fn take_changed(&mut self) -> BTreeSet<Key> {
-        mem::take(&mut self.changed)
+    pub fn pop_changed(&mut self) -> Option<Key> {
+        self.changed.pop_first()
     }
 
     pub fn keys(&self) -> impl Iterator<Item = Key> {

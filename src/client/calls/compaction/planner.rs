@@ -535,7 +535,8 @@ impl CompactionPlanner {
     fn first_of(&self, priority: Priority, busy: bool) -> Option<(Time, InodeId, u64)> {
         let first = (priority, Time(0), InodeId(0), 0u64);
         // This runs several times per call, and a search is rarely needed.
-        let head = Some(self.scheduled_by_time.first()?).filter(|head| head.0 >= priority);
+        self.scheduled_by_time.last().filter(|last| last.0 >= priority)?;
+        let head = self.scheduled_by_time.first().filter(|head| head.0 >= priority);
         let &(found, due, ino, slot) =
             head.or_else(|| self.scheduled_by_time.range(first..).next())?;
         let at = if self.is_shutting_down { Time(0) } else { due.max(self.next_idle_start(busy)) };
