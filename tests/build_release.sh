@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # Builds the programs of an earlier commit, once, and prints their directory. Exits with 77 if the
 # commit is not in this clone and cannot be fetched.
-# Usage: tests/build_release.sh COMMIT
+# Usage: tests/build_release.sh COMMIT [--release]
 set -euo pipefail
-name=${1:?usage: build_release.sh COMMIT}
+name=${1:?usage: build_release.sh COMMIT [--release]}
+# Optimizing the large crates would take longer than the tests that use these programs.
+profile=debug options=(--config=profile.dev.package.dfs-{client,mount,node}.opt-level=0)
+if [[ ${2-} == --release ]]; then profile=release options=(--release); fi
 cd "$(dirname "$0")/.."
 root=$PWD
 
@@ -18,7 +21,7 @@ if ! commit=$(resolve); then
     exit 77
 fi
 
-programs=$root/target/releases/$commit
+programs=$root/target/releases/$commit${2-}
 if [[ ! -d $programs ]]; then
     mkdir -p "${programs%/*}"
     # The sources stay outside the repository, whose Cargo configuration would apply to them.
@@ -29,23 +32,22 @@ if [[ ! -d $programs ]]; then
     # Sharing a target directory would be wrong: Cargo gives the crates of both commits the same
     # file names, and tells them apart only by modification times. So start a new one with a copy of
     # the compiled dependencies, and nothing of dfs. Cargo rebuilds those that do not fit.
-    mkdir "$build/debug" "$build/programs"
-    if [[ -d target/debug/deps ]]; then
+    mkdir "$build/$profile" "$build/programs"
+    if [[ -d target/$profile/deps ]]; then
         (
-            cd target/debug
+            cd "target/$profile"
             find .fingerprint build deps -mindepth 1 -maxdepth 1 ! -name '*dfs*' \
                 \( -type d -o -name 'lib*' -o -name '*.d' \) \
-                -exec cp -a --parents -t "$build/debug" {} +
+                -exec cp -a --parents -t "$build/$profile" {} +
         )
     fi
     echo "building $name" >&2
     (
         cd "$sources"
-        # Optimizing the large crates would take longer than the tests that use these programs.
         CARGO_INCREMENTAL=0 cargo build --quiet --locked --bins --target-dir "$build" \
-            --config=profile.dev.package.dfs-{client,mount,node}.opt-level=0 >&2
+            "${options[@]}" >&2
     )
-    mv "$build"/debug/{dfs,dfs-node,dfs-mount} "$build/programs"
+    mv "$build/$profile"/{dfs,dfs-node,dfs-mount} "$build/programs"
     mv -T "$build/programs" "$programs"
 fi
 echo "$programs"
