@@ -593,8 +593,7 @@ impl Core {
             RequestPurpose::Report(ino) => cluster.on_reported(ino, result),
             RequestPurpose::Revocation(id) => cluster.on_revoked(id),
             RequestPurpose::ReturnWrite(ino) => {
-                cluster.update_write_state(ino, |state| state.is_return_sent = false);
-                calls.data.writeback.on_write_returned(cluster, ino, result.is_ok())
+                calls.on_write_returned(cluster, ino, result.is_ok())
             }
             RequestPurpose::Acquire => {
                 if let Body::Op(op) = &body {
@@ -803,6 +802,17 @@ impl Core {
             self.cluster.io.output(Output::Event(event));
         }
     }
+}
+
+/// The short path for the queries that the kernel sends most often: returns the result if it is
+/// cached. Otherwise this has no effect, and the caller submits the query.
+pub fn query_cache(core: &mut Core, now: Time, query: &Query) -> Option<Result<Reply, Status>> {
+    // The result must not overtake a recall or the loss of the session.
+    if core.cluster.io.has_outputs() {
+        return None;
+    }
+    core.set_time(now);
+    core.calls.query_cache(&mut core.cluster, query)
 }
 
 /// Like [`Core::submit`], which must follow at once. Small writes then share a request.

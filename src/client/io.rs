@@ -366,6 +366,11 @@ impl Io {
         self.outputs.push_back(output);
     }
 
+    /// Whether any result, invalidation or event has yet to be polled.
+    pub(crate) fn has_outputs(&self) -> bool {
+        !self.outputs.is_empty()
+    }
+
     #[inline]
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if let Some(action) = self.links.poll_action() {

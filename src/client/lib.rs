@@ -81,8 +81,8 @@ pub mod internal {
         acquisitions, begin_exit, data_lifetime, evictions, flush_buffers, has_lease,
         holds_write_delegation, inspect_attributes, is_write_pinned, is_write_requested,
         lease_epoch, note_invalidation_progress, note_read, on_paged_read, outage, progress_count,
-        report_risk, request_write_if_unshared, submit_merge, submit_with_next, surviving_data,
-        time_out,
+        query_cache, report_risk, request_write_if_unshared, submit_merge, submit_with_next,
+        surviving_data, time_out,
     };
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;

@@ -30,6 +30,10 @@ pub mod acl {
     pub use crate::posix::acl::{Acl, Entry, Tag, UNDEFINED_ID};
 }
 
+pub mod delegation_costs {
+    pub use crate::delegation_costs::*;
+}
+
 pub mod mount_commands {
     pub use crate::mount_commands::*;
 }

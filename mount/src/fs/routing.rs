@@ -1,7 +1,7 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
 use dfs_client::internal::{
-    flush_buffers, inspect_attributes, submit_merge, submit_with_next, surviving_data,
+    flush_buffers, inspect_attributes, query_cache, submit_merge, submit_with_next, surviving_data,
     take_lost_inodes,
 };
 use dfs_client::{Call, Event, Invalidation, Output};
@@ -99,6 +99,12 @@ impl Fs {
     fn on_effect(&mut self, now: Time, effect: Effect) {
         match effect {
             Effect::Call { id, call } => {
+                if let Call::Query(query) = &call
+                    && let Some(result) = query_cache(&mut self.core, now, query)
+                {
+                    return self.translator.on_done(id, result);
+                }
+
                 if is_retryable(&call) {
                     self.retryable_calls.insert(id, call.clone());
                 }

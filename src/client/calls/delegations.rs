@@ -20,6 +20,27 @@ use crate::delegation_policy::speculation::WINDOW;
 use crate::ids::CallId;
 use crate::requests::RequestPurpose;
 
+/// Called for an operation that would go to the leader. If its directory was recalled after the
+/// delegation had paid off, requests that again as soon as it is returned. Returns whether the call
+/// must wait. A change through the leader would invalidate the listing, which the session has kept.
+pub(super) fn regain_directory(cluster: &mut Cluster, op: &Op) -> bool {
+    let may_be_local = matches!(
+        op,
+        Op::Create { .. }
+            | Op::Link { .. }
+            | Op::Rename { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+    );
+    let has_paid_off = |ino: &InodeId| cluster.policy.accounts.has_paid_off(cluster.now(), *ino);
+    let paid_off = op.footprint().directories().find(has_paid_off);
+    let Some(directory) = paid_off.filter(|_| may_be_local) else { return false };
+
+    cluster.request_write(directory, FileKind::Directory);
+    let state = cluster.write_state(directory);
+    state.is_requested || state.is_returning
+}
+
 impl Calls {
     /// Called for an operation that would go to the leader. Requests the delegations to run it
     /// locally instead, in either of two cases:
@@ -111,20 +132,25 @@ impl Calls {
             let is_granted = cluster.cache.delegations.holds_write(ino);
             // Do not back off if a refused file was requested only as a sibling of a changed file.
             // Its delegation may be available by the time a call needs it.
-            if is_granted || !cluster.policy.siblings.unused.remove(&ino) {
+            let is_directory = cluster.policy.directories.contains(ino);
+            let was_needed = is_granted || !cluster.policy.siblings.unused.remove(&ino);
+            if was_needed && !is_directory {
                 cluster.policy.backoff.on_reply(now, ino, is_granted);
+            } else if was_needed && !is_granted {
+                cluster.policy.accounts.on_refused(now, ino);
             }
             if is_granted {
                 cluster.policy.speculation.add(now, ino);
             }
-            if is_granted && cluster.policy.directories.contains(ino) {
-                cluster.cache.waste.on_acquired(ino);
+            if is_granted && is_directory {
+                cluster.policy.accounts.on_granted(ino);
                 if let Some(attrs) = cluster.cache.delegations.cached_attributes(ino) {
-                    cluster.policy.backoff.on_subdirectory_granted(attrs.parent);
+                    cluster.policy.accounts.on_subdirectory_granted(attrs.parent);
                 }
             }
+
             let skip_check = cluster.io.has_injected_bug(InjectedBug::NamesAssumed);
-            if cluster.policy.directories.contains(ino)
+            if is_directory
                 && cluster.has_write_delegation(ino)
                 && !cluster.cache.activate_from_cached_listing(now, ino, skip_check)
             {
@@ -133,15 +159,41 @@ impl Calls {
                     RequestPurpose::ListDelegated(ino),
                 );
             } else {
+                // Even a cached listing has to be copied.
+                if let Some(entries) = cluster.cache.delegated_dirs.entry_count(ino) {
+                    cluster.policy.accounts.on_listed(ino, entries);
+                }
                 waiting.extend(self.end_acquisition(cluster, ino));
             }
         }
         waiting.into_iter().for_each(|call| self.resume(cluster, call));
     }
 
+    /// Handles the reply to `Op::ReturnWrite`, or its timeout.
+    pub(crate) fn on_write_returned(
+        &mut self,
+        cluster: &mut Cluster,
+        ino: InodeId,
+        was_returned: bool,
+    ) {
+        cluster.update_write_state(ino, |state| state.is_return_sent = false);
+        self.data.writeback.on_write_returned(cluster, ino, was_returned);
+
+        // The leader would refuse a request that preceded the recall's acknowledgment.
+        for call in cluster.policy.directories.take_waiting() {
+            self.resume(cluster, call);
+        }
+    }
+
     /// Gives up a recalled write delegation. First gives up other delegations that the session
     /// behind the recall is likely to need next, which saves further recalls.
     pub(crate) fn return_recalled(&mut self, cluster: &mut Cluster, ino: InodeId) {
+        let is_directory =
+            cluster.cache.delegated_dirs.contains(ino) || cluster.policy.directories.contains(ino);
+        if is_directory && !cluster.write_state(ino).is_returning {
+            cluster.policy.accounts.on_write_recalled(cluster.now(), ino);
+        }
+
         if cluster.cache.delegated_dirs.contains(ino) {
             let count = cluster.policy.speculation.on_directory_recalled(cluster.now());
             self.return_children(cluster, ino);
@@ -203,7 +255,7 @@ impl Calls {
         if let Ok(Response::QueryReply { answer: QueryReply::Directory { entries, .. }, .. }) =
             &result
         {
-            cluster.cache.waste.on_listed(directory, entries.len());
+            cluster.policy.accounts.on_listed(directory, entries.len());
         }
         match result {
             // The delegation has already been recalled.
@@ -231,7 +283,7 @@ impl Calls {
                     Listing::TooLong => {}
                 }
             }
-            _ => cluster.policy.backoff.on_listing_failed(cluster.now(), directory),
+            _ => cluster.policy.accounts.on_listing_failed(cluster.now(), directory),
         }
         self.end_acquisition(cluster, directory)
             .into_iter()

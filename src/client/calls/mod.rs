@@ -50,6 +50,7 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLoc
 use self::compaction::overwritten_slots::Attempt;
 use self::compaction::planner::CompactionPlanner;
 use self::data_path::{DataPath, Finished};
+use self::delegations::regain_directory;
 use self::journal::local::{WaitReason, directories_to_return};
 use self::range::RangeWork;
 use self::read::extents::ExtentMap;
@@ -138,6 +139,29 @@ impl Calls {
             }
         }
         cluster.complete_call(token, Ok(Reply::Query(QueryReply::Done)));
+    }
+
+    /// See [`crate::core::query_cache`].
+    pub(crate) fn query_cache(
+        &mut self,
+        cluster: &mut Cluster,
+        query: &Query,
+    ) -> Option<Result<Reply, Status>> {
+        let is_simple = match *query {
+            Query::Xattr { .. } => true,
+            Query::Attributes { ino } => !cluster.write_state(ino).may_be_gone(),
+            // Elsewhere, the predictors would count a miss twice.
+            Query::Lookup { parent, .. } => cluster.cache.delegated_dirs.contains(parent),
+            _ => false,
+        };
+        if !is_simple {
+            return None;
+        }
+
+        let result = self.serve_from_cache(cluster, query)?;
+        self.data.last_call = cluster.now();
+        prefetch_listings(cluster, query, true);
+        Some(result)
     }
 
     /// Like [`Self::submit`], for a write that is a [merge](write::page_merges).
@@ -242,12 +266,14 @@ impl Calls {
                     self.data.writeback.announce_credit(cluster, directory);
                 }
                 let directories = directories_to_return(cluster, op);
-                if self.request_delegations(cluster, new.id, op, !directories.is_empty()) {
+                if regain_directory(cluster, op)
+                    || self.request_delegations(cluster, new.id, op, !directories.is_empty())
+                {
                     cluster.policy.directories.add_waiting(new.id, op);
                     return self.postpone(cluster, new);
                 }
                 for directory in directories {
-                    cluster.policy.backoff.on_lost(cluster.now(), directory);
+                    cluster.policy.accounts.on_write_returned(cluster.now(), directory);
                     self.return_write_delegation(cluster, directory);
                 }
                 // The cache may have lost the source's entry with those directories.
@@ -975,7 +1001,7 @@ impl Calls {
             && !cluster.cache.delegations.holds_write(ino)
             && cluster.policy.backoff.on_remote_lock(cluster.io.now, ino)
         {
-            cluster.on_written_through(ino, FileKind::File);
+            cluster.on_written_through(ino);
         }
         match self.data.locks.begin(cluster, id, ino, &lock, route) {
             Some(result) => cluster.complete_call(token, result.map(|()| Reply::Done)),

@@ -44,18 +44,22 @@ impl Cluster {
             && self.awaiting_open_reports.is_empty()
             && !self.policy.directories.awaits_all
             && self.policy.directories.is_worth_listing(self.now(), ino)
+            && self.policy.accounts.may_request(self.now(), ino)
             // A complete listing costs nothing more, and shows that nobody has changed it since.
-            && (self.cache.waste.allows(ino) || self.cache.dentries.is_complete(ino));
+            && (self.policy.accounts.may_speculate(ino) || self.cache.dentries.is_complete(ino));
+        let may_request_kind = match is_directory {
+            true => may_request_directory,
+            false => self.policy.backoff.may_request(self.now(), ino),
+        };
         self.io.config.writeback
             && self.io.is_ready()
-            && (may_request_directory || !is_directory)
+            && may_request_kind
             && !self.cache.delegations.holds_write(ino)
             && !self.covers(ino)
             && !self.write_state(ino).is_requested
             // A request in flight may be giving up an earlier delegation on this inode. If it were
             // applied late, it would give up the new delegation too.
             && !self.cache.in_flight.is_changing_inode(ino)
-            && self.policy.backoff.may_request(self.now(), ino)
     }
 
     /// Whether the inode may be included in a batched request. Its attributes must be cached,
@@ -104,6 +108,7 @@ impl Cluster {
     fn begin_acquisition(&mut self, ino: InodeId, is_directory: bool) {
         self.update_write_state(ino, |state| state.is_requested = true);
         if is_directory {
+            self.policy.accounts.on_requested(self.io.now, ino);
             self.policy.directories.begin(self.io.now, ino, self.io.timeouts.background);
         }
     }
@@ -319,14 +324,14 @@ impl Cluster {
         }
     }
 
-    /// Records a write, create or exclusive lock that went through the leader. If that keeps
-    /// happening, requests a write delegation.
-    pub(crate) fn on_written_through(&mut self, ino: InodeId, kind: FileKind) {
+    /// Records a write or exclusive lock that went through the leader. If that keeps happening,
+    /// requests the file's write delegation.
+    pub(crate) fn on_written_through(&mut self, ino: InodeId) {
         if self.io.config.writeback
             && !self.cache.delegations.holds_write(ino)
             && self.policy.backoff.on_written(self.now(), ino)
         {
-            self.request_write(ino, kind);
+            self.request_write(ino, FileKind::File);
         }
     }
 

@@ -278,6 +278,7 @@ impl Cluster {
             }
             _ => {}
         }
+        self.charge_prefetched_listing(completed);
         self.update_pages(completed);
         self.follow_scan(completed);
         self.settle_data_request(completed);
@@ -287,8 +288,8 @@ impl Cluster {
             return Vec::new();
         };
         let was_applied = matches!(completed.result, Ok(Response::OpReply { .. }));
-        if was_applied && self.cache.has_replaced_nothing(op, &write_set, completed) {
-            write_set.has_unknown_inode = false;
+        if let Some(inodes) = completed.relinked.take() {
+            self.cache.identify_inodes(&mut write_set, inodes);
         }
         let (unlinked, has_unknown) =
             if was_applied { unlinked_by(op, &write_set) } else { (Vec::new(), false) };
@@ -312,12 +313,23 @@ impl Cluster {
         self.release_unlinked(&unlinked, has_unknown);
         for directory in op.footprint().directories().filter(|_| was_applied) {
             self.policy.directories.on_changed_by_leader(self.io.now, directory);
-            self.cache.waste.on_request(directory);
+            self.policy.accounts.on_remote_change(self.io.now, directory);
         }
-        if let (Op::Create { parent, .. }, true) = (op, was_applied) {
-            self.on_written_through(*parent, FileKind::Directory);
+        if let (Op::Create { parent, .. }, true) = (op, was_applied)
+            && self.policy.accounts.is_worth_requesting(self.io.now, *parent)
+        {
+            self.request_write(*parent, FileKind::Directory);
         }
         unlinked
+    }
+
+    fn charge_prefetched_listing(&mut self, completed: &Completed) {
+        if let RequestPurpose::PrefetchListing = completed.purpose
+            && let Ok(Response::QueryReply { answer, .. }) = &completed.result
+            && let QueryReply::Directory { entries, attributes, .. } = answer
+        {
+            self.policy.accounts.on_prefetched(attributes.ino, entries.len());
+        }
     }
 
     /// Whether this is a query for an extended attribute that a local change may have overtaken.
@@ -381,11 +393,11 @@ impl Cluster {
         self.file_pages.check_invariants(|ino| delegations.held(ino).contains(Delegation::FILES));
         self.open_inodes.check_invariants();
         self.revocations.check_invariants();
-        let is_requesting =
-            self.cache.delegations.write_states().any(|(_, state)| state.is_requested);
+        let is_in_transit =
+            delegations.write_states().any(|(_, state)| state.is_requested || state.is_returning);
         assert!(
-            is_requesting || self.policy.directories.waiting.is_empty(),
-            "calls are waiting for a delegation, but none has been requested"
+            is_in_transit || self.policy.directories.waiting.is_empty(),
+            "calls are waiting for a delegation, but none is being requested or returned"
         );
     }
 }

@@ -36,7 +36,7 @@ impl Cluster {
             match item {
                 Recall::Inode { ino, keep } => self.revoke_inode(id, ino, keep, is_repeat),
                 Recall::Name { directory, name } => {
-                    self.cache.waste.on_recall(directory);
+                    self.policy.accounts.on_recall(directory);
                     self.cache.dentries.invalidate(directory, &name);
                     self.cache.dentries.invalidate_listing(directory);
                     self.cache.delegations.mark_entries_changing(directory);
@@ -70,7 +70,7 @@ impl Cluster {
             || self.requests.journal.last_entry_of(ino).is_some();
         let returns_write = !keep.contains(Delegation::WRITE) && (may_write || is_repeat);
         if returns_write || !keep.contains(Delegation::NAMES) {
-            self.cache.waste.on_recall(ino);
+            self.policy.accounts.on_recall(ino);
         }
         // Another session is about to change the inode. If its only path leads through a directory
         // delegated to this session, the other session used a file handle, and may add a hard link.
@@ -115,9 +115,10 @@ impl Cluster {
         }
         if returns_write {
             self.revocations.await_write_return(id, ino);
-            if self.io.config.writeback && keep.contains(Delegation::READ) {
+            let backs_off = self.io.config.writeback && !self.cache.delegated_dirs.contains(ino);
+            if backs_off && keep.contains(Delegation::READ) {
                 self.policy.backoff.on_lost_to_reader(self.io.now, ino);
-            } else if self.io.config.writeback {
+            } else if backs_off {
                 self.policy.backoff.on_lost(self.io.now, ino);
             }
         }

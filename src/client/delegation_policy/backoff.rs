@@ -1,5 +1,5 @@
-//! Decides when to request a write delegation on a single inode: after repeated writes to a file,
-//! or repeated creates in a directory, with exponential backoff under contention.
+//! Decides when to request a write delegation on a file: after repeated writes, with exponential
+//! backoff under contention.
 //!
 //! A `stat` or `read` on another client makes the writer commit and return its delegation. The
 //! writer then writes through for a short time before it asks again. If several clients keep
@@ -13,8 +13,8 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-/// Two writes within this time justify a request.
-const WINDOW: Duration = Duration::from_secs(2);
+use super::speculation::WINDOW;
+
 /// Minimum and maximum delay before a lost or refused delegation is requested again.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(10);
@@ -35,8 +35,6 @@ struct History {
     not_before: Time,
     /// The last backoff delay, or 0.
     delay: Duration,
-    /// Whether the last request was refused.
-    is_refused: bool,
     /// When the current delegation was granted.
     granted: Option<Time>,
     /// Number of writes that were buffered under it.
@@ -47,13 +45,12 @@ struct History {
     ignored_locks: u32,
 }
 
-/// Write history and backoff state of inodes that were written without a delegation.
+/// Write history and backoff state of files that were written without a delegation.
 #[derive(Debug, Default)]
 pub(crate) struct AcquisitionBackoff(BTreeMap<InodeId, History>);
 
 impl AcquisitionBackoff {
-    /// Records a write to a file, or a create in a directory, without a delegation. Returns whether
-    /// to request one now.
+    /// Records a write without a delegation. Returns whether to request one now.
     pub(crate) fn on_written(&mut self, now: Time, ino: InodeId) -> bool {
         let history = self.history(now, ino);
         history.writes = if now.since(history.last) <= WINDOW { history.writes + 1 } else { 1 };
@@ -82,8 +79,7 @@ impl AcquisitionBackoff {
         self.0.get(&ino).is_none_or(|history| now >= history.not_before)
     }
 
-    /// Backs off after the delegation was recalled, was refused, or had to be returned so that the
-    /// leader could change the directory.
+    /// Backs off after the delegation was recalled or refused.
     pub(crate) fn on_lost(&mut self, now: Time, ino: InodeId) {
         let history = self.history(now, ino);
         // Clients that take turns locking a file may do so more slowly than any delay.
@@ -96,7 +92,6 @@ impl AcquisitionBackoff {
         history.delay = delay;
         history.not_before = now + delay;
         history.buffered = 0;
-        history.is_refused = false;
     }
 
     pub(crate) fn on_buffered(&mut self, ino: InodeId) {
@@ -116,27 +111,10 @@ impl AcquisitionBackoff {
         self.0.remove(&ino);
     }
 
-    /// Ends the delay after a refusal. The leader refuses a directory whose subdirectories others
-    /// use, so it may decide differently once it has granted one of those.
-    pub(crate) fn on_subdirectory_granted(&mut self, directory: InodeId) {
-        if let Some(history) = self.0.get_mut(&directory).filter(|history| history.is_refused) {
-            history.not_before = Time(0);
-        }
-    }
-
-    /// Applies the maximum delay to a directory that could not be listed.
-    pub(crate) fn on_listing_failed(&mut self, now: Time, directory: InodeId) {
-        let history = self.history(now, directory);
-        history.delay = DELAY_MAX;
-        history.not_before = now + DELAY_MAX;
-    }
-
     /// Records the outcome of a delegation request.
     pub(crate) fn on_reply(&mut self, now: Time, ino: InodeId, granted: bool) {
         if !granted {
-            self.on_lost(now, ino);
-            self.history(now, ino).is_refused = true;
-            return;
+            return self.on_lost(now, ino);
         }
         match self.0.get_mut(&ino) {
             Some(history) if history.delay > Duration::ZERO || history.locks_remotely => {

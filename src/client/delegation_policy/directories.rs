@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dfs_proto::internal::delegation_costs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, InodeId};
@@ -24,8 +25,6 @@ use crate::metadata::directory_contents::DirectoryContents;
 
 /// A directory with up to this many entries is always worth listing.
 const SMALL_ENTRIES_MAX: usize = 8 * limits::READDIR_ENTRIES_MAX;
-/// Listing this many entries costs about as much as one change through the leader.
-const ENTRIES_PER_CHANGE: usize = 128;
 /// A listing is abandoned once it reaches this multiple of the directory's estimated size. The next
 /// estimate is then at least that large.
 const ESTIMATE_MARGIN: usize = 4;
@@ -69,7 +68,7 @@ pub(crate) struct Page<'a> {
 pub(crate) struct DirectoryAcquisitions {
     in_progress: BTreeMap<InodeId, Acquisition>,
     estimates: Lru<InodeId, Estimate>,
-    /// Calls waiting for a delegation request or a listing. Some may have completed since.
+    /// Calls waiting for a delegation request, a listing or a return. Some may have completed since.
     pub(crate) waiting: BTreeSet<CallId>,
     /// Whether a call is waiting for all acquisitions to finish. No new one starts meanwhile, so
     /// that the call cannot starve.
@@ -110,7 +109,8 @@ impl DirectoryAcquisitions {
 
     pub(crate) fn is_worth_listing(&self, now: Time, directory: InodeId) -> bool {
         self.estimates.get(&directory).is_none_or(|estimate| {
-            now >= estimate.expires || estimate.changes >= estimate.entries / ENTRIES_PER_CHANGE
+            let spent = estimate.changes * delegation_costs::CHANGE;
+            now >= estimate.expires || spent >= delegation_costs::listing(estimate.entries)
         })
     }
 
@@ -200,6 +200,11 @@ impl DirectoryAcquisitions {
     /// some of which may have to wait again.
     pub(crate) fn end(&mut self, directory: InodeId) -> BTreeSet<CallId> {
         self.in_progress.remove(&directory);
+        self.take_waiting()
+    }
+
+    /// Returns the calls to retry.
+    pub(crate) fn take_waiting(&mut self) -> BTreeSet<CallId> {
         self.awaits_all = false;
         std::mem::take(&mut self.waiting)
     }

@@ -5,7 +5,8 @@
 //! delegation on each inode that it creates for writing. For existing inodes, these heuristics
 //! apply:
 //!
-//! - [`backoff`]: request a delegation after repeated writes, and back off under contention.
+//! - [`accounts`]: request a directory when its delegation is likely to save more than it costs.
+//! - [`backoff`]: request a file after repeated writes, and back off under contention.
 //! - [`speculation`]: during a traversal such as `rm -r`, request delegations on the inodes that it
 //!   will reach next. When another session is traversing, give up delegations before they are
 //!   recalled.
@@ -16,6 +17,7 @@
 //! This module only holds the state of these heuristics. `cluster/acquire.rs` and
 //! `calls/delegations.rs` send the requests.
 
+pub(crate) mod accounts;
 pub(crate) mod backoff;
 pub(crate) mod directories;
 pub(crate) mod siblings;
@@ -25,6 +27,7 @@ pub(crate) mod sync_points;
 /// The state of the heuristics.
 #[derive(Debug, Default)]
 pub(crate) struct DelegationPolicy {
+    pub(crate) accounts: accounts::DirectoryAccounts,
     pub(crate) backoff: backoff::AcquisitionBackoff,
     pub(crate) speculation: speculation::Speculation,
     pub(crate) siblings: siblings::Siblings,

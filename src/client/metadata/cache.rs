@@ -33,7 +33,6 @@ use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::hashed_entry::HashedEntry;
 use super::in_flight::InFlightChanges;
 use super::shuffle::{ListedFile, ShufflePrefetch};
-use super::waste::DirectoryWaste;
 use crate::lru::Lru;
 use crate::metadata::predictor::{DirectoryPrefetch, ListedKind, Listings, PrefetchWindow};
 use crate::requests::write_set::WriteSet;
@@ -58,8 +57,6 @@ pub(crate) struct MetadataCache {
     pub(crate) in_flight: InFlightChanges,
     /// Limits the prefetching of metadata.
     pub(crate) allowance: Allowance,
-    /// Limits listings and acquisitions of directories that other sessions change.
-    pub(crate) waste: DirectoryWaste,
     pub(crate) listings: Listings,
     /// Small files likely to be read next.
     pub(crate) file_prefetch: PrefetchWindow,
@@ -234,7 +231,6 @@ impl MetadataCache {
 
     /// Updates the attributes of a delegated directory after a local change to its entries.
     pub(crate) fn touch_directory(&mut self, directory: InodeId, at: Timestamp) {
-        self.waste.on_local_change(directory);
         let links = self.delegated_dirs.links(directory);
         self.delegations.update_attributes(directory, |attributes| {
             attributes.version += 1;
@@ -436,9 +432,6 @@ impl MetadataCache {
                 {
                     self.dentries.store_listing(*ino, *after, entries, *newest_cookie, *end);
                 }
-                if retention == Retention::Prefetched {
-                    self.waste.on_listed(*ino, entries.len());
-                }
                 let listed = entries.iter().map(listed).collect();
                 self.listings.add(*ino, *after == Cookie(0), listed);
                 // Prefetching layouts is useless without delegations, because each read would have
@@ -600,25 +593,16 @@ impl MetadataCache {
         }
     }
 
-    /// Whether the operation is a rename to a name that did not exist, and `write_set` contains the
-    /// renamed inode. Then `write_set` contains all inodes that the operation has changed.
-    pub(crate) fn has_replaced_nothing(
-        &self,
-        op: &Op,
-        write_set: &WriteSet,
-        completed: &Completed,
-    ) -> bool {
-        let Op::Rename { from_parent, from_name, to_parent, to_name, .. } = op else {
-            return false;
-        };
-        // A cached negative entry proves that the target did not exist: had another session created
-        // it, the leader would have recalled the entry. The proof fails after a retry, because the
-        // cache may already reflect an earlier attempt of this rename.
-        completed.is_first_attempt
-            && completed.is_current
-            && self.dentries.peek(*to_parent, to_name) == Entry::Absent
-            && matches!(self.dentries.peek(*from_parent, from_name), Entry::Present(moved)
-                if write_set.inodes.contains(&moved))
+    /// Completes the write set of an operation in flight with the inodes that the leader has named.
+    pub(crate) fn identify_inodes(&mut self, write_set: &mut WriteSet, inodes: Vec<InodeId>) {
+        self.in_flight.end(write_set);
+        for ino in inodes {
+            if !write_set.inodes.contains(&ino) {
+                write_set.inodes.push(ino);
+            }
+        }
+        write_set.has_unknown_inode = false;
+        self.in_flight.begin(write_set);
     }
 
     fn invalidate_write_set(&mut self, write_set: &WriteSet) {
@@ -795,6 +779,7 @@ mod tests {
             is_current: true,
             is_first_attempt: true,
             access_updates: None,
+            relinked: None,
             write_set: None,
             number: Some((RequestNumber(number), RequestNumber(number))),
         }

@@ -22,6 +22,5 @@ pub(crate) mod reclaim;
 pub(crate) mod revocations;
 pub(crate) mod scans;
 pub(crate) mod shuffle;
-pub(crate) mod waste;
 pub(crate) mod write_state;
 pub(crate) mod xattrs;

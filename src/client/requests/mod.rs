@@ -37,6 +37,7 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
 use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
+use dfs_proto::wire::internal::relinks::RelinkedReply;
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
@@ -170,6 +171,8 @@ pub(crate) struct Completed {
     pub(crate) number: Option<(RequestNumber, RequestNumber)>,
     /// From a `Response::RenewedWith`, which `result` shows as `Renewed`.
     pub(crate) access_updates: Option<AccessUpdates>,
+    /// From a `Response::Relinked`, which `result` shows as `OpReply`.
+    pub(crate) relinked: Option<Vec<InodeId>>,
 }
 
 /// A fatal session error: the status for pending calls, and the event for the application.
@@ -514,6 +517,12 @@ impl Requests {
             response = Response::Renewed { term, epoch, time, era, rights_max };
             access_updates = Some(updates);
         }
+        let mut relinked = None;
+        if let Response::Relinked(Needs(reply)) = response {
+            let RelinkedReply { replied, directories, grants, term, epoch, inodes } = *reply;
+            response = Response::OpReply { replied, directories, grants, term, epoch };
+            relinked = Some(inodes);
+        }
         if let Response::Backlogged(Needs((replied, grants, term, epoch))) = response {
             response = Response::OpReply { replied, directories: Vec::new(), grants, term, epoch };
             self.inline_budget.on_backlog(io.now, sent);
@@ -561,7 +570,7 @@ impl Requests {
         if is_for_leader {
             io.round_trip = io.now.since(sent);
         }
-        Some(Completed { sent, is_current, access_updates, ..completed })
+        Some(Completed { sent, is_current, access_updates, relinked, ..completed })
     }
 
     /// Resends an open that a deposed leader replied to. Returns false for other requests.
@@ -791,6 +800,7 @@ impl Requests {
             write_set: pending.write_set,
             number: pending.number.map(|number| (number, pending.refused_below)),
             access_updates: None,
+            relinked: None,
         })
     }
 

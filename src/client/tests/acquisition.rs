@@ -32,7 +32,7 @@ fn acquire_parent(world: &mut World) {
             return;
         }
         cluster.policy.directories.on_changed_by_leader(world.now, PARENT);
-        cluster.on_written_through(PARENT, FileKind::Directory);
+        cluster.request_write(PARENT, FileKind::Directory);
         world.drain();
         world.run_for(Duration::from_millis(20));
         while !world.confirm_invalidations().is_empty() {}

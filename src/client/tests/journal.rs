@@ -430,7 +430,7 @@ fn call_is_not_starved_by_later_directory_acquisitions() {
     let mut cluster = cluster();
     (cluster.io.phase, cluster.io.config.writeback) = (Phase::Ready, true);
     let acquire = |cluster: &mut Cluster, ino| {
-        (0..2).for_each(|_| cluster.on_written_through(ino, FileKind::Directory));
+        cluster.request_write(ino, FileKind::Directory);
         cluster.policy.directories.contains(ino)
     };
     let [first, second] = [InodeId(8), InodeId(9)];

@@ -33,6 +33,8 @@ const PROOF_HASHES_MAX: usize = 2
 
 /// Maximum number of directories modified by one operation (a cross-directory rename).
 const CHANGED_DIRECTORIES_MAX: usize = 2;
+/// Maximum number of other inodes that such an operation changes: the source and the target.
+const RELINKED_INODES_MAX: usize = 2;
 
 /// Checks the body of a frame.
 pub fn body(body: &Body) -> Result<(), Status> {
@@ -366,6 +368,11 @@ fn response(response: &Response) -> Result<(), Status> {
         Response::OpReply { directories, grants, .. } => {
             require(directories.len() <= CHANGED_DIRECTORIES_MAX)?;
             self::grants(grants)
+        }
+        Response::Relinked(Needs(reply)) => {
+            require(reply.directories.len() <= CHANGED_DIRECTORIES_MAX)?;
+            require(reply.inodes.len() <= RELINKED_INODES_MAX)?;
+            grants(&reply.grants)
         }
         Response::Backlogged(Needs((_, granted, ..))) => grants(granted),
         Response::Renewed { time, .. } => timestamp(time),

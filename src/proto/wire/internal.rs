@@ -9,6 +9,7 @@ pub mod mount_risks;
 pub mod own_entries;
 pub mod owner_access;
 pub mod patience;
+pub mod relinks;
 pub mod saves;
 pub mod sessions;
 pub mod store_claims;

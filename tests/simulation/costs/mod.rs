@@ -33,6 +33,7 @@ mod shuffled;
 mod space_holders;
 mod speculation;
 mod unlinked;
+mod watched;
 mod writeback;
 
 use bytes::Bytes;
@@ -220,6 +221,7 @@ impl Cluster {
     fn counters(&self, client: Pid) -> Counters {
         match &self.run.world.processes[&client].program {
             Program::Client(core) => core.counters(),
+            Program::Mount(mount) => mount.client().counters(),
             _ => panic!("only clients have counters"),
         }
     }

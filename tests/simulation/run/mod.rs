@@ -220,7 +220,7 @@ impl Run {
         self.world.set_timer(after, self.timers.len() as u64 - 1);
     }
 
-    fn addresses(&self) -> Vec<Address> {
+    pub fn addresses(&self) -> Vec<Address> {
         (0..self.plan.nodes.len()).map(|host| self.plan.address(host)).collect()
     }
 

@@ -322,6 +322,10 @@ impl World {
         self.start_with(Process::mount, host, nodes, true)
     }
 
+    pub fn start_mount_without_delegations(&mut self, host: Host, nodes: Vec<Address>) -> Pid {
+        self.start_with(Process::mount, host, nodes, false)
+    }
+
     fn start_with(
         &mut self,
         process: impl FnOnce(Pid, Host, Clock, u64, Config, u64) -> Process,

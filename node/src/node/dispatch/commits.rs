@@ -7,7 +7,8 @@ use dfs_proto::internal::{BACKLOG_SINCE, avoidable_bytes};
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{NodeId, SessionId, Term};
+use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
+use dfs_proto::wire::internal::relinks::{RELINKED_SINCE, RelinkedReply};
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -121,11 +122,12 @@ impl Node {
             leader.on_part_done(&mut self.io, &mut self.metadata, command);
             return true;
         }
+        let relinked = self.leading.as_ref().and_then(|leader| leader.relinked_inodes(&applied));
         let leader = self.leading.as_mut();
         let retry_reply_to = leader
             .and_then(|leader| leader.on_op_finished(&self.io, &self.metadata.namespace, &applied));
         if let Some(reply_to) = self.metadata.take_reply(command).or(retry_reply_to) {
-            self.reply_to_applied(reply_to, &applied);
+            self.reply_to_applied(reply_to, &applied, relinked);
         }
         true
     }
@@ -145,7 +147,12 @@ impl Node {
         }
     }
 
-    fn reply_to_applied(&mut self, reply_to: ReplyTo, applied: &Applied) {
+    fn reply_to_applied(
+        &mut self,
+        reply_to: ReplyTo,
+        applied: &Applied,
+        relinked: Option<Vec<InodeId>>,
+    ) {
         let mut result = applied.result.clone();
         let namespace = &self.metadata.namespace;
         if let Some(leader) = &mut self.leading {
@@ -170,6 +177,12 @@ impl Node {
             && let Ok(Response::OpReply { replied, grants, term, epoch, .. }) = response
         {
             response = Ok(Response::Backlogged(Needs((replied, grants, term, epoch))));
+        } else if let Some(inodes) = relinked
+            && self.io.level_of(reply_to.link) >= RELINKED_SINCE
+            && let Ok(Response::OpReply { replied, directories, grants, term, epoch }) = response
+        {
+            let reply = RelinkedReply { replied, directories, grants, term, epoch, inodes };
+            response = Ok(Response::Relinked(Needs(reply.into())));
         }
         self.io.reply(reply_to, response, Bytes::new());
     }

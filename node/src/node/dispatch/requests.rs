@@ -302,7 +302,13 @@ impl Node {
             Request::Recalled { term, number } => {
                 if let Some(leader) = &mut self.leading {
                     let namespace = &self.metadata.namespace;
-                    leader.caching().on_recall_acknowledged(namespace, session, term, number);
+                    leader.caching().on_recall_acknowledged(
+                        self.io.now,
+                        namespace,
+                        session,
+                        term,
+                        number,
+                    );
                 }
                 self.io.reply_done(reply_to);
             }

@@ -141,6 +141,7 @@ impl Admission {
 
     /// Reevaluates all unblocked operations and queries. Returns whether there were any.
     pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) -> bool {
+        self.caching.queue.end_holds(io.now);
         let mut any = false;
         while let Some(waiter) = self.caching.queue.next_ready() {
             any = true;
@@ -262,10 +263,16 @@ impl Admission {
             if lock_set.acquires.iter().any(is_refused) {
                 return Decision::DenyDelegation;
             }
-            for (ino, _) in &lock_set.changes {
-                self.caching.queue.recalls.contention.on_change(io.now, id.session, *ino);
+
+            let queue = &mut self.caching.queue;
+            if queue.waits_for_hold(io.now, id, &lock_set) {
+                return Decision::Wait;
             }
-            self.caching.queue.set_lock_set(id, lock_set);
+            for &(ino, _) in &lock_set.changes {
+                let is_single_change = lock_set.acquires.is_empty() && namespace.is_directory(ino);
+                queue.recalls.contention.on_change(io.now, id.session, ino, is_single_change);
+            }
+            queue.set_lock_set(id, lock_set);
         }
         let queue = &mut self.caching.queue;
         for refused in queue.take_conflicting_acquires(id) {

@@ -28,6 +28,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, Attributes, Delegation, Epoch, InodeId, NodeId, SessionId, Term};
 use dfs_proto::wire::activity::Waiting;
+use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::internal::access_times::{ACCESS_TIMES_SINCE, RenewAfter, RenewedLease};
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
@@ -158,7 +159,8 @@ impl Leader {
         }
         let next_scan = self.admission.uncounted.waste.next_deadline();
         let next_scan = next_scan.min(self.admission.space_holders.next_deadline());
-        self.deletions.next_deadline().min(next_scan).min(metadata.tasks.next_round())
+        let waits = self.admission.caching.queue.holds.next_deadline();
+        self.deletions.next_deadline().min(next_scan).min(waits).min(metadata.tasks.next_round())
     }
 
     /// Sends due deletions and, once per round, runs all other leader tasks.
@@ -705,6 +707,21 @@ impl Leader {
             queue.remove_op(id);
             metadata.fail(io, reply_to, Status::Busy);
         }
+    }
+
+    /// The inodes that a rename or removal has moved or unlinked, which its client may not know.
+    /// Must precede [`Self::on_op_finished`].
+    pub fn relinked_inodes(&self, applied: &Applied) -> Option<Vec<InodeId>> {
+        let Command::Request { session, number, op, .. } = applied.command else { return None };
+        let footprint = op.footprint();
+        let is_first_execution = applied.term == self.term && !applied.is_duplicate;
+        if !is_first_execution || !footprint.names().any(AffectedEntry::changes_inode) {
+            return None;
+        }
+
+        let pending = self.admission.caching.queue.get(OpId::new(*session, *number))?;
+        let changed = pending.lock_set.as_ref()?.changes.iter().map(|(ino, _)| *ino);
+        Some(changed.filter(|ino| footprint.directories().all(|parent| parent != *ino)).collect())
     }
 
     /// Called after a client operation's effects were handled. Unblocks the requests that waited

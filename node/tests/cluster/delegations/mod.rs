@@ -784,21 +784,20 @@ fn contention_suspends_delegations() {
     assert_eq!(leader.query(B, Query::Attributes { ino: file.ino }).unwrap().1.len(), 1);
 }
 
-/// Makes `ino` contended, and checks that B needs `price` queries in a row to get a delegation.
+/// Makes `ino` contended, and checks that B needs `price` queries in a row to get a delegation. One
+/// query per change earns nothing.
 fn assert_price(leader: &mut Leader, ino: InodeId, second: Query, price: usize) {
     let getattr = Query::Attributes { ino };
     for mode in 0..limits::CONTENDED_RECALLS {
-        assert!((0..4).any(|_| !leader.query(B, getattr.clone()).unwrap().1.is_empty()));
+        assert!((0..price).any(|_| !leader.query(B, getattr.clone()).unwrap().1.is_empty()));
         leader.send_op(A, chmod(ino, 0o770 + mode as u16));
         leader.acknowledge(B);
     }
     for _ in 0..10 {
-        for _ in 1..price {
-            assert!(leader.query(B, getattr.clone()).unwrap().1.is_empty());
-        }
+        assert!(leader.query(B, getattr.clone()).unwrap().1.is_empty());
         leader.op(A, chmod(ino, 0o700)).unwrap();
     }
-    let mut queries = [getattr.clone(), second, getattr.clone(), getattr].into_iter();
+    let mut queries = [getattr, second].into_iter().cycle().take(price);
     let granted = queries.position(|query| !leader.query(B, query).unwrap().1.is_empty());
     assert_eq!(granted, Some(price - 1));
 }
@@ -808,7 +807,7 @@ fn use_earns_a_delegation_on_a_contended_inode() {
     let mut leader = Leader::with(&[A, B]);
     let ino = leader.create(A, "x", false).ino;
     assert_price(&mut leader, ino, Query::Open { ino, sequence: 1 }, 2);
-    assert_price(&mut leader, ROOT, lookup("absent"), 4);
+    assert_price(&mut leader, ROOT, lookup("absent"), 8);
 }
 
 #[test]

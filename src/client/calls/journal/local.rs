@@ -79,11 +79,17 @@ impl DataPath {
     /// Executes the operation locally if the session's delegations allow it.
     pub(crate) fn run_locally(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
         require(cluster.journals_changes() && cluster.io.is_ready())?;
-        require(
-            op.footprint()
-                .directories()
-                .all(|directory| is_delegated_directory(cluster, directory)),
-        )?;
+        let footprint = op.footprint();
+        require(footprint.directories().all(|ino| is_delegated_directory(cluster, ino)))?;
+
+        let outcome = self.execute(cluster, op);
+        if outcome.is_ok() {
+            footprint.directories().for_each(|ino| cluster.policy.accounts.on_local_change(ino));
+        }
+        outcome
+    }
+
+    fn execute(&mut self, cluster: &mut Cluster, op: &Op) -> Outcome {
         match op {
             Op::Create { parent, name, .. } => {
                 match cluster.cache.delegated_dirs.child(*parent, name) {

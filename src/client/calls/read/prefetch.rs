@@ -98,11 +98,11 @@ pub(crate) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
 
 /// Prefetches listings after a lookup or readdir. `was_cached` is true if `query` hit the cache.
 pub(crate) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached: bool) {
-    let cache = &mut cluster.cache;
+    let (cache, accounts) = (&mut cluster.cache, &mut cluster.policy.accounts);
     match *query {
-        Query::Lookup { parent, .. } if was_cached => cache.waste.on_cached_lookup(parent),
-        Query::Lookup { parent, .. } => cache.waste.on_request(parent),
-        Query::ReadDirectory { ino, .. } if was_cached => cache.waste.on_cached_listing(ino),
+        Query::Lookup { parent, .. } if was_cached => accounts.on_cached_lookup(parent),
+        Query::Lookup { parent, .. } => accounts.on_remote_lookup(parent),
+        Query::ReadDirectory { ino, .. } if was_cached => accounts.on_cached_listing(ino),
         _ => {}
     }
     if !cluster.io.config.caches || !cache.delegations.allows_prefetch() {
@@ -135,7 +135,8 @@ pub(crate) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached
 fn list_after_miss(cluster: &mut Cluster, directory: InodeId) {
     let now = cluster.now();
     let cache = &mut cluster.cache;
-    let is_affordable = cache.allowance.is_available() && cache.waste.allows(directory);
+    let is_affordable =
+        cache.allowance.is_available() && cluster.policy.accounts.may_speculate(directory);
     let may_cache = is_affordable && cache.delegations.is_valid(now, directory, Delegation::NAMES);
     let due = cache.dentries.on_miss(directory, may_cache);
     let mut siblings = Vec::new();

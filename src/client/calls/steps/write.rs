@@ -7,7 +7,7 @@ use std::time::Duration;
 use dfs_proto::internal::{REWRITES_SINCE, WRITE_IF_SINCE};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
-use dfs_proto::types::{FileKind, InodeId};
+use dfs_proto::types::InodeId;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, WriteAt};
 
@@ -416,7 +416,7 @@ impl DataPath {
         match purpose {
             WritePurpose::Writeback(_) => self.on_part_committed(cluster, ino, part.end),
             WritePurpose::WriteThrough { .. } if matches!(part.reply, Some(Ok(_))) => {
-                cluster.on_written_through(ino, FileKind::File)
+                cluster.on_written_through(ino)
             }
             _ => {}
         }

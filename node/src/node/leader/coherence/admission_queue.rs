@@ -6,6 +6,7 @@
 //!   needs) overlaps its own;
 //! - sessions that have not yet *reclaimed* their delegations, that is, reported them to a new
 //!   leader;
+//! - the end of a reader's [hold](super::holds);
 //! - recalls of conflicting delegations.
 //!
 //! This module holds only the unreplicated bookkeeping; the `admission` module makes the decisions.
@@ -23,6 +24,7 @@ use dfs_proto::types::{InodeId, Name, RequestNumber, SessionId};
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Op, Query};
 
+use super::holds::Holds;
 use super::lock_set::{EntryKey, LockSet};
 use super::recalls::{OpId, PendingRecall, Recalls, Waiter};
 use super::reclaims::PendingReclaims;
@@ -54,6 +56,8 @@ pub struct PendingOp {
     pub invalidated: BTreeSet<(SessionId, Recall)>,
     /// The session whose reclaim the operation is waiting for.
     awaited: Option<SessionId>,
+    /// Whether the operation has waited for a hold.
+    was_delayed: bool,
 }
 
 impl PendingOp {
@@ -81,6 +85,7 @@ pub struct BlockedRead {
 #[derive(Debug, Default)]
 pub struct AdmissionQueue {
     pub recalls: Recalls,
+    pub holds: Holds,
     ops: BTreeMap<OpId, PendingOp>,
     /// The sum of `length` over all operations.
     bytes: usize,
@@ -169,6 +174,7 @@ impl AdmissionQueue {
             lock_set: None,
             invalidated: BTreeSet::new(),
             awaited: None,
+            was_delayed: false,
         };
         let old = self.ops.insert(id, op);
         assert!(old.is_none(), "the operation was already queued");
@@ -198,6 +204,21 @@ impl AdmissionQueue {
     pub fn is_first_for_entries(&self, id: OpId) -> bool {
         let Some(op) = self.ops.get(&id) else { return false };
         op.names.iter().all(|name| self.names.get(name).and_then(VecDeque::front) == Some(&id))
+    }
+
+    /// Blocks an operation with this lock set for a reader's hold, unless it has waited for one
+    /// before. Returns whether it is blocked.
+    pub fn waits_for_hold(&mut self, now: Time, id: OpId, lock_set: &LockSet) -> bool {
+        let Some(op) = self.ops.get_mut(&id).filter(|op| !op.was_delayed) else { return false };
+        op.was_delayed = self.holds.delay(now, id, lock_set);
+        op.was_delayed
+    }
+
+    /// Makes the operations ready whose hold has ended.
+    pub fn end_holds(&mut self, now: Time) {
+        while let Some(id) = self.holds.pop_due(now) {
+            self.ready.push_back(Waiter::Op(id));
+        }
     }
 
     /// Records the operation's lock set, which blocks new delegations on the inodes it changes.

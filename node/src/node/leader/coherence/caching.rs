@@ -18,6 +18,7 @@ use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
 use super::admission_queue::AdmissionQueue;
+use super::contention::Candidate;
 use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::{LEASE_EXPIRES_AFTER, Leases};
@@ -318,6 +319,7 @@ impl Caching {
         let now = io.now;
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.contention.expire(now);
+        self.queue.holds.expire(now);
         self.covered_files.expire_pages(now);
         self.paths.expire(now);
         // Stop waiting for reclaims once the leases of earlier terms have expired. This is safe
@@ -424,6 +426,7 @@ impl Caching {
     /// Called when the session acknowledges a recall.
     pub fn on_recall_acknowledged(
         &mut self,
+        now: Time,
         namespace: &Namespace,
         session: SessionId,
         term: Term,
@@ -436,12 +439,15 @@ impl Caching {
             return tracing::debug!(%session, number, "recalled write delegation not returned");
         }
         let Some(recall) = self.queue.finish_recall(number) else { return };
+        let has_reader = recall.waiters.iter().any(|waiter| matches!(waiter, Waiter::Read(_)));
         for item in &recall.items {
             let (ino, rights) = match item {
                 Recall::Inode { ino, keep } => {
                     if !keep.contains(Delegation::READ) {
                         let delegations = &mut self.delegations;
                         self.covered_files.on_recalled(namespace, delegations, session, *ino);
+                    } else if has_reader && namespace.is_directory(*ino) {
+                        self.queue.holds.on_writer_recalled(now, *ino, recall.stalled_for(now));
                     }
                     let all = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
                     // A read delegation includes the data.
@@ -683,9 +689,13 @@ impl Caching {
             _ => {}
         }
         let grant = |(ino, rights)| {
-            let (is_directory, is_changing) =
-                (namespace.is_directory(ino), self.queue.is_changing(ino));
-            self.queue.recalls.contention.on_query(session, ino, is_directory, is_changing);
+            let is_directory = namespace.is_directory(ino);
+            let is_held = is_directory && self.delegations.held(session, ino).contains(rights);
+            let is_changing = self.queue.is_changing(ino);
+            let candidate = Candidate { session, ino, is_directory, is_held, is_changing };
+            if self.queue.recalls.contention.on_query(candidate) {
+                self.queue.holds.on_earned(io.now, session, ino);
+            }
             self.grant(namespace, session, ino, rights)
         };
         let mut grants: Vec<Grant> = candidates.into_iter().filter_map(grant).collect();

@@ -1,28 +1,29 @@
 //! Decides whether a delegation on a frequently changed inode is worth its recall.
 //!
 //! An inode is *contended* once several changes have had to recall it. The leader then grants no
-//! delegation on it, until one is *earned*: a session asks about the inode repeatedly, and no other
-//! session changes it in between. The recall then costs less than the queries did, as in the ski
-//! rental problem. One more recall makes the inode contended again.
+//! delegation on it, until one is *earned*: a session's queries about the inode add up to the
+//! delegation's [price](delegation_costs).
 //!
-//! A directory takes four queries. A create makes three, so sessions that take turns creating files
-//! earn nothing. A session that only looks paths up through the directory has its delegation back
-//! right after each change. One that takes turns in changing it must first make up for its own
-//! change, because its recalls are slow: they find the directory locked in its kernel. For the
-//! same reason, recalling a single entry counts only if its holder made the previous change.
+//! Queries about a file count only until another session changes it, and one more recall makes the
+//! file contended again.
+//!
+//! A directory is earned by a session that asks more often than others change it. That session also
+//! gets a [hold](super::holds), whether or not the directory is contended. Sessions that take turns
+//! in changing it start from zero after each of their own changes. A create makes three queries, so
+//! they earn nothing by creating files. Their recalls are slow, because those find the directory
+//! locked in the kernel. For the same reason, recalling a single entry counts only if its holder
+//! made the previous change.
 //!
 //! If such writers make several changes per turn and do not overlap, they may still cache the
 //! directory's attributes, which Linux asks for at every permission check. That recall needs no
 //! lock. It starts at the next writer's first query, and so ends before that writer's change.
-//!
-//! A file takes two, such as a lookup and an open. A mount decides at the open whether a descriptor
-//! ever uses the page cache.
 //!
 //! The counts are only hints. They are not replicated, and are dropped when the changes stop.
 //! Conflicts are also counted for `dfs top`.
 
 use std::collections::BTreeMap;
 
+use dfs_proto::internal::delegation_costs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
@@ -31,11 +32,6 @@ use dfs_proto::wire::activity::DirectoryActivity;
 use crate::namespace::Namespace;
 use crate::node::leader::hot_inodes::HotInodes;
 
-/// The number of queries that earn a delegation on a contended directory or file.
-const DIRECTORY_QUERIES: i8 = 4;
-const FILE_QUERIES: i8 = 2;
-/// The further queries that an alternating writer needs after its own change.
-const WRITER_QUERIES: i8 = 64;
 /// Sessions alternate in a directory until one has made this many further changes in a row.
 const UNDISTURBED_CHANGES: u8 = 4;
 /// Maximum number of inodes whose recalls are counted. Others never become contended.
@@ -66,13 +62,31 @@ impl History {
     }
 }
 
+/// One session's demand for a delegation.
+#[derive(Clone, Copy, Debug, Default)]
+struct Demand {
+    queries: usize,
+    /// Whether the session is one of several that alternate in changing the directory.
+    is_writer: bool,
+}
+
+/// A query whose reply could grant a delegation.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    pub session: SessionId,
+    pub ino: InodeId,
+    pub is_directory: bool,
+    /// Whether the session has that delegation already.
+    pub is_held: bool,
+    /// Whether a pending operation changes the inode.
+    pub is_changing: bool,
+}
+
 /// The recently recalled inodes, and the demand for the contended ones.
 #[derive(Debug, Default)]
 pub struct Contention {
     inodes: BTreeMap<InodeId, History>,
-    /// Each session's queries since another session last changed the inode. Negative while
-    /// the session makes up for its own change.
-    queries: BTreeMap<(InodeId, SessionId), i8>,
+    queries: BTreeMap<(InodeId, SessionId), Demand>,
     conflicts: HotInodes,
 }
 
@@ -107,42 +121,61 @@ impl Contention {
 
     /// Called when an operation of `session` begins to change the inode. Queries count from here,
     /// because they show as much demand while the change waits for its recalls as afterwards.
-    pub fn on_change(&mut self, now: Time, session: SessionId, ino: InodeId) {
+    /// `is_single_change` holds for a directory, unless it is being write-delegated.
+    pub fn on_change(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        ino: InodeId,
+        is_single_change: bool,
+    ) {
         let Some(history) = self.inodes.get_mut(&ino) else { return };
         history.changed = now;
         if history.is_contended() {
             self.conflicts.count(now, ino);
         }
+
+        // Even with a delegation, a session would have to ask once after each change.
+        let mut unused = Vec::new();
         let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
-        let others = self.queries.range(all).filter(|(key, count)| key.1 != session && **count > 0);
-        for key in Vec::from_iter(others.map(|(key, _)| *key)) {
+        for (key, demand) in self.queries.range_mut(all).filter(|(key, _)| key.1 != session) {
+            demand.queries = if is_single_change { demand.queries.saturating_sub(1) } else { 0 };
+            if demand.queries == 0 && !demand.is_writer {
+                unused.push(*key);
+            }
+        }
+        for key in unused {
             self.queries.remove(&key);
         }
     }
 
-    /// Counts a query whose reply could grant a delegation on the inode. Nothing is earned while
-    /// the inode `is_changing`.
-    pub fn on_query(
-        &mut self,
-        session: SessionId,
-        ino: InodeId,
-        is_directory: bool,
-        is_changing: bool,
-    ) {
-        let Some(history) = self.inodes.get_mut(&ino).filter(|it| it.is_contended()) else {
-            return;
-        };
-        let price = if is_directory { DIRECTORY_QUERIES } else { FILE_QUERIES };
-        let count = self.queries.remove(&(ino, session)).unwrap_or(0).saturating_add(1);
-        if is_changing && count <= 0 {
+    /// Counts a query. Returns whether it has earned the delegation on a directory.
+    pub fn on_query(&mut self, query: Candidate) -> bool {
+        let Candidate { session, ino, is_directory, is_held, is_changing } = query;
+        let Some(history) = self.inodes.get_mut(&ino) else { return false };
+        let lacks_directory = is_directory && (is_changing || !is_held);
+        if !history.is_contended() && !lacks_directory {
+            return false;
+        }
+
+        let mut demand = self.queries.remove(&(ino, session)).unwrap_or_default();
+        demand.queries += 1;
+        if is_changing && demand.is_writer {
             history.overlap = UNDISTURBED_CHANGES;
         }
+
+        let price = match is_directory {
+            true => delegation_costs::BUSY_DIRECTORY,
+            false => delegation_costs::BUSY_FILE,
+        };
         let has_space = self.queries.len() < QUERY_COUNTS_MAX;
-        if !is_changing && (count >= price || !has_space) {
-            history.recalls = limits::CONTENDED_RECALLS - 1;
+        let is_earned = !is_changing && (demand.queries >= price || !has_space);
+        if is_earned {
+            history.recalls = if is_directory { 0 } else { limits::CONTENDED_RECALLS - 1 };
         } else if has_space {
-            self.queries.insert((ino, session), count);
+            self.queries.insert((ino, session), demand);
         }
+        is_earned && is_directory && has_space
     }
 
     /// Called when an operation of the session has changed entries in the directory.
@@ -156,7 +189,7 @@ impl Contention {
             history.alternation = UNDISTURBED_CHANGES;
         }
         if history.alternation > 0 && self.queries.len() < QUERY_COUNTS_MAX {
-            self.queries.insert((directory, session), -WRITER_QUERIES);
+            self.queries.insert((directory, session), Demand { queries: 0, is_writer: true });
         }
     }
 
@@ -171,7 +204,7 @@ impl Contention {
     pub fn last_turn(&self, session: SessionId, directory: InodeId) -> Option<SessionId> {
         let history =
             self.inodes.get(&directory).filter(|it| it.is_contended() && it.overlap == 0)?;
-        let is_writer = self.queries.get(&(directory, session)).is_some_and(|count| *count < 0);
+        let is_writer = self.queries.get(&(directory, session)).is_some_and(|it| it.is_writer);
         history.last_writer.filter(|_| is_writer && history.has_long_turns)
     }
 
@@ -224,31 +257,49 @@ mod tests {
         contention.is_contended(ino)
     }
 
+    fn ask(contention: &mut Contention, session: SessionId) -> bool {
+        let (is_directory, is_held, is_changing) = (true, false, false);
+        contention.on_query(Candidate { session, ino: INO, is_directory, is_held, is_changing })
+    }
+
     #[test]
     fn own_changes_do_not_reset_the_count() {
         let mut contention = Contention::default();
         contend(&mut contention, INO);
-        for _ in 0..DIRECTORY_QUERIES {
+        for _ in 0..delegation_costs::BUSY_DIRECTORY {
             assert!(contention.is_contended(INO));
-            contention.on_change(NOW, A, INO);
-            contention.on_query(A, INO, true, false);
+            contention.on_change(NOW, A, INO, true);
+            ask(&mut contention, A);
         }
         assert!(!contention.is_contended(INO));
     }
 
     #[test]
-    fn alternating_writer_needs_more_queries() {
+    fn reader_must_ask_more_often_than_others_change() {
+        for (queries, is_single_change, is_earned) in
+            [(1, true, false), (2, true, true), (7, false, false), (8, false, true)]
+        {
+            let mut contention = Contention::default();
+            contend(&mut contention, INO);
+            for _ in 0..20 {
+                contention.on_change(NOW, A, INO, is_single_change);
+                (0..queries).for_each(|_| _ = ask(&mut contention, B));
+            }
+            assert_eq!(!contention.is_contended(INO), is_earned, "{queries} queries per change");
+        }
+    }
+
+    #[test]
+    fn alternating_writers_start_from_zero() {
         let mut contention = Contention::default();
         contend(&mut contention, INO);
-        for session in [A, B, A] {
-            contention.on_change(NOW, session, INO);
+        contention.on_entries_changed(B, INO);
+        for session in [A, B].into_iter().cycle().take(20) {
+            assert!((1..delegation_costs::BUSY_DIRECTORY).all(|_| !ask(&mut contention, session)));
+            contention.on_change(NOW, session, INO, true);
             contention.on_entries_changed(session, INO);
         }
-        for _ in 0..WRITER_QUERIES + DIRECTORY_QUERIES {
-            assert!(contention.is_contended(INO));
-            contention.on_query(B, INO, true, false);
-        }
-        assert!(!contention.is_contended(INO));
+        assert!((0..delegation_costs::BUSY_DIRECTORY).any(|_| ask(&mut contention, A)));
     }
 
     #[test]
@@ -273,7 +324,7 @@ mod tests {
         assert!(!contend(&mut contention, excess));
         for session in 0..=QUERY_COUNTS_MAX as u64 {
             assert!(contention.is_contended(INO));
-            contention.on_query(SessionId(session), INO, true, false);
+            ask(&mut contention, SessionId(session));
         }
         assert!(!contention.is_contended(INO));
         contention.check_invariants();

@@ -6,6 +6,7 @@ pub(crate) mod caching;
 pub(crate) mod contention;
 pub(crate) mod covered_files;
 pub(crate) mod delegations;
+mod holds;
 pub(crate) mod leases;
 pub(crate) mod lock_set;
 pub(crate) mod paths_in_use;
