@@ -8,5 +8,6 @@ ENV PATH=/usr/bin
 EXPOSE 7400
 ENTRYPOINT ["/usr/bin/dfs-node"]
 # This node has no secret, so it is reachable only inside the container, even if the port is
-# published. To serve other machines, pass --listen, --advertise and --secret-file; see README.md.
+# published. To serve other machines, pass --listen, --advertise and --secret-file.
+# See src/doc/operations/deployment.md.
 CMD ["--listen", "127.0.0.1:7400"]

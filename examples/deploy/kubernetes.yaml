@@ -1,4 +1,4 @@
-# A three-node dfs cluster, mounted on every machine. See README.md in this directory.
+# A three-node dfs cluster, mounted on every machine. See src/doc/operations/kubernetes.md.
 # Push the image to your registry as the Dockerfile describes, then:
 #
 #   kubectl create namespace dfs --save-config

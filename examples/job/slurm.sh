@@ -6,7 +6,8 @@ set -eu
 dir=/tmp/job-$SLURM_JOB_ID
 trap 'dfs down "$dir"' EXIT # Also if the job fails, is cancelled or runs out of time.
 dfs up "$dir"
-# Fails if tasks have a private /tmp that ssh logins do not share. See README.md.
+# Fails if tasks have a private /tmp that ssh logins do not share.
+# See "Scheduler scripts" in src/doc/start/jobs.md.
 srun --ntasks-per-node=1 mountpoint "$dir"
 
 # With choom, a job that runs out of memory loses a task, and not its files. 300 thousandths

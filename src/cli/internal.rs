@@ -1,6 +1,6 @@
 //! For this project's tests. Not offered to users: it may change in any release.
 
-/// The command line of `dfs`, from which a test generates `reference.md`.
+/// The command line of `dfs`, from which a test generates `src/doc/reference/commands.md`.
 pub fn definition() -> clap::Command {
     <crate::args::Cli as clap::CommandFactory>::command()
 }

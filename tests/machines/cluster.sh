@@ -7,10 +7,11 @@ serial=0
 
 install_package() { on "$1" "dpkg --install /host/$installed.deb >/dev/null"; }
 
-# Follows node/install.md and mount/README.md. Guest 1 is the saver.
+# Follows install.md and mount.md in src/doc/start. Guest 1 is the saver.
 configure() {
     {
-        sed -n '/cat >.etc.dfs.node.conf/,/^ *END/s/^ *\(.* = \)/\1/p' node/install.md |
+        sed -n '/cat >.etc.dfs.node.conf/,/^ *END/s/^ *\(.* = \)/\1/p' \
+            src/doc/start/install.md |
             sed "/^listen/s/10.0.0.1/10.0.0.$1/"
         [[ $1 != 1 ]] || echo 'saves = /var/lib/dfs-node'
     } >"$shared/node$1.conf"
@@ -28,7 +29,7 @@ set_up() {
     installed=${1:-new}
     cut_power "${!kernel[@]}"
     rm -f "$work"/disk? "$shared"/{secret,*.sums}
-    grep -m 1 ' /mnt/dfs dfs ' mount/README.md >"$shared/fstab"
+    grep -m 1 ' /mnt/dfs dfs ' src/doc/start/mount.md >"$shared/fstab"
     boot 1 2 3
     in_parallel install_package 1 2 3
     on 1 'dfs keygen /host/secret >/dev/null 2>&1'
@@ -110,13 +111,13 @@ survive() {
     [[ $(list_processes) == "$before" ]] || fail "a dfs process did not survive: $*"
 }
 
-# Follows mount/replacing.md, and waits until the old process is gone.
+# Follows src/doc/operations/replacing.md, and waits until the old process is gone.
 replace_mount() {
-    log_in root "$1" "$(sed -n 's/# for an fstab entry//p' mount/replacing.md)"
+    log_in root "$1" "$(sed -n 's/# for an fstab entry//p' src/doc/operations/replacing.md)"
     await on "$1" 'pgrep -cx mount.dfs | grep -x 1'
 }
 
-# Follows node/upgrading.md. No question can be answered, because there is no standard input.
+# Follows src/doc/operations/upgrading.md. Without standard input, no question can be answered.
 upgrade() {
     local guest
     installed=new

@@ -26,7 +26,7 @@ def test_pandas(fs: dfs.FileSystem) -> None:
 def test_the_manual_replaces_a_table(fs: dfs.FileSystem) -> None:
     import pandas
 
-    manual = (Path(__file__).parents[2] / "src/python/README.md").read_text()
+    manual = (Path(__file__).parents[2] / "src/doc/guides/python.md").read_text()
     section = manual.split("### Replace a partitioned table")[1]
     recipe = section.split("```")[1].removeprefix("python")
     old = pandas.DataFrame({"day": range(4), "price": 1})

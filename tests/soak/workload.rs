@@ -186,7 +186,7 @@ fn is_direct(register: usize) -> bool {
 
 /// Removes reads that saw an in-flight write on their own mount. Linux updates its page cache
 /// before it sends a write to the mount, so a local reader may see the write before it takes effect
-/// in the cluster, where another mount's write may be ordered first. `mount/semantics.md` lists
+/// in the cluster, where another mount's write may be ordered first. `differences.md` lists
 /// this limitation.
 fn without_early_reads(history: &RegisterHistory) -> Vec<Operation<RegisterCall, u64>> {
     let ended = |one: &Operation<RegisterCall, u64>| {
@@ -219,7 +219,7 @@ fn without_early_reads(history: &RegisterHistory) -> Vec<Operation<RegisterCall,
 
 /// Removes lookups that may have seen a stale dentry. The kernel that makes a change keeps the old
 /// dentry until the reply arrives, while other mounts may already see the change. This affects only
-/// lookups, which do not take the directory lock. `mount/semantics.md` lists this limit.
+/// lookups, which do not take the directory lock. `differences.md` lists this limit.
 fn without_late_lookups(
     history: &DirectoryHistory,
 ) -> Vec<Operation<DirectoryCall, DirectoryResponse>> {
@@ -443,7 +443,7 @@ impl Worker {
                     // Give each mount different source names, so that they never race on the same
                     // rename. Linux looks up the old name, then the new one. If the other mount
                     // renamed the file in between, Linux would find it under both names and report
-                    // success without sending a request. `mount/semantics.md` lists this limit.
+                    // success without sending a request. `differences.md` lists this limit.
                     let from = 2 * self.random.below(2) as usize + mount % 2;
                     let to = (from + 1) % 4;
                     if self.random.chance(1, 2) {

@@ -12,14 +12,15 @@ use dfs_proto::health::Code;
 
 use super::{COLUMNS_MAX, document, root};
 
-const PAGE: &str = "src/cli/reference.md";
+const PAGE: &str = "src/doc/reference/commands.md";
 const REGENERATE: &str = "DFS_FREEZE=1 cargo test --test tidy reference";
 
 const INTRODUCTION: &str = "\
 This page lists the commands and options of [`dfs`](#dfs), [`dfs-node`](#dfs-node) and
 [`dfs-mount`](#dfs-mount), and the [health codes](#health-codes) of `dfs status`. The programs print
-the same descriptions with `--help`. [The `dfs` command](README.md) explains how it finds a cluster
-and what its paths mean, and [Mounting](../../mount/README.md#options) lists the options for `-o`.";
+the same descriptions with `--help`. [The `dfs` command](../start/command.md) explains how it finds
+a cluster and what its paths mean, and [Mounting](../start/mount.md#options) lists the options for
+`-o`.";
 
 /// A Markdown page, as a list of headings, paragraphs, tables and code blocks.
 #[derive(Default)]
@@ -165,7 +166,7 @@ fn generate() -> String {
     page.0.push("## Health codes".into());
     page.add_help(
         "`dfs --json status` and the metrics identify each problem by one of these codes. A \
-         cluster that has only notes is healthy. [Failures and recovery](../../node/failures.md) \
+         cluster that has only notes is healthy. [Failures and recovery](../operations/failures.md) \
          says what to do.",
     );
     let codes = Code::ALL.iter().map(|code| {

@@ -37,7 +37,8 @@ fn only_the_newest_level_can_be_unreleased() {
 fn every_release_has_its_records() {
     let exists = |path: String| root().join(path).exists();
     let api = document("tests/compat/api.rs");
-    let notes = document("node/upgrading.md") + &document("node/older-releases.md");
+    let notes = document("src/doc/operations/upgrading.md")
+        + &document("src/doc/operations/older-releases.md");
 
     let mut findings = Vec::new();
     for Release { version, level, commit } in releases() {

@@ -1,5 +1,5 @@
 image:
-  # No image is published. Build your own, as README.md describes.
+  # No image is published. Build your own, as src/doc/guides/kubernetes.md describes.
   repository: dfs
   # Defaults to the chart's appVersion.
   tag: ""
@@ -78,7 +78,8 @@ mount:
       cpu: 100m
       memory: 512Mi
   # RollingUpdate replaces mounts under running pods, and needs room for a second mount pod on the
-  # machine. With OnDelete, a mount changes when you delete its pod. See operations.md.
+  # machine. With OnDelete, a mount changes when you delete its pod.
+  # See src/doc/operations/kubernetes.md.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
@@ -99,7 +100,8 @@ csi:
   driverName: dfs.csi
   # The kubelet's --root-dir, which differs on k0s and MicroK8s.
   kubeletDir: /var/lib/kubelet
-  # With File, the kubelet gives a volume's files to the pod's fsGroup. Read README.md first.
+  # With File, the kubelet gives a volume's files to the pod's fsGroup.
+  # Read "File ownership" in src/doc/guides/kubernetes.md first.
   fsGroupPolicy: None
   # For each driver and sidecar container.
   resources:
@@ -130,7 +132,7 @@ storageClass:
   # Such as storageclass.kubernetes.io/is-default-class: "true".
   annotations: {}
   reclaimPolicy: Delete
-  # uid, gid, mode and maxFiles; see mount/csi/README.md. Quote the mode, as in "0770".
+  # uid, gid, mode and maxFiles; see src/doc/reference/csi.md. Quote the mode, as in "0770".
   parameters: {}
   # ro or noexec.
   mountOptions: []

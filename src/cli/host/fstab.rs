@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn suggests_the_entry_of_the_manual() {
-        let mut manual = include_str!("../../../mount/README.md").lines();
+        let mut manual = include_str!("../../doc/start/mount.md").lines();
         let entry = manual.find(|line| line.contains(" /mnt/dfs dfs ")).unwrap().trim();
         assert_eq!(better(&entry.replace(",x-systemd.automount", "")).unwrap(), entry);
         assert_eq!(

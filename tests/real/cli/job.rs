@@ -611,7 +611,7 @@ fn example_scripts_work() {
     }
     let passed = start(&format!("HOSTS=a,b,c {examples}/ci.sh"));
     assert_eq!(passed.lines().filter(|line| line.ends_with(" passed")).count(), 3, "{passed}");
-    let page = fs::read_to_string(format!("{examples}/README.md")).unwrap();
+    let page = include_str!("../../../src/doc/start/jobs.md");
     let lines: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("    ")).collect();
     assert_eq!(start(&lines.join("; ")), "");
     assert!(lines.len() == 6 && work.join("results").exists(), "{lines:?}");

@@ -14,6 +14,10 @@ fn example(page: &str, heading: &str) -> String {
     lines.take_while(|line| *line != "```").map(|line| format!("{line}\n")).collect()
 }
 
+fn purge_recipe() -> String {
+    example("src/doc/operations/cluster.md", "## Purge unused files").replace("/mnt/dfs", ".")
+}
+
 /// Runs a script that must succeed, and returns its standard output.
 fn shell(directory: &Path, script: &str) -> String {
     let path = format!("{}:/usr/bin:/bin", program("dfs").parent().unwrap().display());
@@ -58,7 +62,7 @@ fn purge_spares_used_directories_and_removes_snapshots() {
     let envs = mount.path().join("envs");
     fs::create_dir_all(envs.join("my env/lib")).unwrap();
     shell(&envs, "echo 1 >'my env/lib/file' && dfs snapshot './my env/lib' v1");
-    let purge = example("node/README.md", "## Purge unused files").replace("/mnt/dfs", ".");
+    let purge = purge_recipe();
 
     shell(mount.path(), &purge);
     assert_eq!(names(&envs), ["my env"]);
@@ -78,7 +82,7 @@ fn purge_spares_forks_because_their_reads_leave_no_trace() {
     shell(&envs, "mkdir empty outer && touch outer/file source/file source/lib/file");
     shell(&envs, "dfs fork ./source ./fork && dfs fork ./source ./outer/fork && echo >fork/file");
     cluster.dfs_ok(&["sync"]);
-    let purge = example("node/README.md", "## Purge unused files").replace("/mnt/dfs", ".");
+    let purge = purge_recipe();
 
     shell(mount.path(), &purge.replace("time -7", "time +7"));
 

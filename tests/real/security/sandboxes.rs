@@ -14,7 +14,7 @@ struct Step {
 }
 
 fn tutorial() -> Vec<Step> {
-    let page = fs::read_to_string(workspace_root().join("src/cli/forks.md")).unwrap();
+    let page = fs::read_to_string(workspace_root().join("src/doc/guides/forks.md")).unwrap();
     let examples = page.split("\n\n").filter(|it| it.starts_with("    ") && it.contains("$ "));
 
     let mut steps: Vec<Step> = Vec::new();

@@ -51,7 +51,7 @@ impl Kernel {
         self.release(file).await;
     }
 
-    /// A cached read sees a local write before it takes effect (see `mount/semantics.md`). To keep
+    /// A cached read sees a local write before it takes effect (see `differences.md`). To keep
     /// histories linearizable, the read ends after that write, and has no result if it fails.
     pub(super) async fn read_file(
         &self,

@@ -1,5 +1,5 @@
 //! The races inside Linux that the mount cannot prevent. The model records when one happens, so
-//! that a test can tell its consequences from a bug. `mount/semantics.md` describes them for users.
+//! that a test can tell its consequences from a bug. `caches.md` describes them for users.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
 # Restores what backup.yaml has saved. If volumes have been created since the loss, change the
-# arguments as "Backups" in mount/csi/README.md describes.
+# arguments as "Backups" in src/doc/reference/csi.md describes.
 apiVersion: v1
 kind: Pod
 metadata:

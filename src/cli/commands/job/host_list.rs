@@ -1,5 +1,5 @@
 //! Parses host lists: `--hosts`, and the host files of schedulers and MPI launchers.
-//! `examples/job/README.md` lists the formats.
+//! `src/doc/start/jobs.md` lists the formats.
 
 use std::collections::BTreeSet;
 

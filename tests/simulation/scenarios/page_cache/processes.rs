@@ -160,7 +160,7 @@ impl Process {
         }
     }
 
-    /// Zeros that nobody wrote are permitted only where `mount/semantics.md` says so: in a cached
+    /// Zeros that nobody wrote are permitted only where `caches.md` says so: in a cached
     /// read that races with a change of the size.
     fn check_read(&self, call: &str, by: Observer, file: OpenFile, range: Range<u64>, data: &Data) {
         assert!(file.direct || self.workload.uses_caches, "nocache left a descriptor cached");

@@ -1,4 +1,4 @@
-//! Which saves stay in a directory. `backups.md` states these rules for operators.
+//! Which saves stay in a directory. `src/doc/operations/backups.md` states these rules.
 //!
 //! Each directory decides from its own manifests, so it never relies on another saver's disk.
 
