@@ -15,7 +15,7 @@ fn example(page: &str, heading: &str) -> String {
 }
 
 fn purge_recipe() -> String {
-    example("src/doc/operations/cluster.md", "## Purge unused files").replace("/mnt/dfs", ".")
+    example("src/doc/operations/space.md", "## Purge unused files").replace("/mnt/dfs", ".")
 }
 
 /// Runs a script that must succeed, and returns its standard output.
