@@ -18,9 +18,15 @@ const REGENERATE: &str = "DFS_FREEZE=1 cargo test --test tidy reference";
 const INTRODUCTION: &str = "\
 This page lists the commands and options of [`dfs`](#dfs), [`dfs-node`](#dfs-node) and
 [`dfs-mount`](#dfs-mount), and the [health codes](#health-codes) of `dfs status`. The programs print
-the same descriptions with `--help`. [The `dfs` command](../start/command.md) explains how it finds
-a cluster and what its paths mean, and [Mounting](../start/mount.md#options) lists the options for
-`-o`.";
+the same descriptions with `--help`. [Mount options](mount-options.md) lists the options for `-o`.
+
+In a mount, `.`, `./NAME`, `../NAME` and paths through a mount point mean what they mean to `ls`.
+Other paths start at the root of the cluster. So does a bare `NAME`, but it is refused where it
+could mean `./NAME`. [The `dfs` command](../start/command.md) has the details, and explains how it
+finds a cluster.";
+
+/// The start of a paragraph in the help of every command on files. The introduction replaces it.
+const PATH_RULE: &str = "In a mount, `.`, `./NAME`";
 
 /// A Markdown page, as a list of headings, paragraphs, tables and code blocks.
 #[derive(Default)]
@@ -63,7 +69,7 @@ impl Page {
     /// Adds help text. Its indented lines are examples or aligned columns, and become code blocks.
     fn add_help(&mut self, text: &str) {
         let is_indented = |line: &str| line.starts_with("  ");
-        for paragraph in text.split("\n\n") {
+        for paragraph in text.split("\n\n").filter(|it| !it.starts_with(PATH_RULE)) {
             let lines: Vec<&str> = paragraph.lines().collect();
             for block in lines.chunk_by(|a, b| is_indented(a) == is_indented(b)) {
                 if is_indented(block[0]) {

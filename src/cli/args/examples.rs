@@ -4,7 +4,8 @@ use clap::Command;
 
 const PATHS: &str = "\
 In a mount, `.`, `./NAME` and `../NAME` mean what they mean to ls, as does a path through a mount \
-point. Other paths, also a bare NAME, start at the root of the cluster.";
+point. Other paths start at the root of the cluster. So does a bare NAME, but it is refused \
+where it could mean `./NAME`.";
 
 const FILE_EXAMPLES: &str = "\
 put notes.txt /notes.txt

@@ -14,7 +14,8 @@ struct Step {
 }
 
 fn tutorial() -> Vec<Step> {
-    let page = fs::read_to_string(workspace_root().join("src/doc/guides/forks.md")).unwrap();
+    let read = |path: &str| fs::read_to_string(workspace_root().join(path)).unwrap();
+    let page = read("src/doc/guides/forks.md") + &read("src/doc/operations/space.md");
     let examples = page.split("\n\n").filter(|it| it.starts_with("    ") && it.contains("$ "));
 
     let mut steps: Vec<Step> = Vec::new();
