@@ -151,3 +151,9 @@ stage_spot() {
     build_programs
     check env "DFS_SEEDS_FROM=$DFS_FRESH_SEED" tests/engines/run
 }
+
+stage_book() {
+    install_mdbook
+    mdbook build src/doc
+    tests/book.py target/book
+}
