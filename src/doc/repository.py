@@ -57,9 +57,9 @@ def with_book_links(source: Path, text: str, outside: list[Path]) -> str:
     return text if is_code else RELATIVE_LINK.sub(rewrite, text)
 
 
-def chapter(name: str, page: Path | None, text: str, children: list[Any]) -> dict[str, Any]:
-    fields = {"name": name, "path": page and str(page), "content": text, "sub_items": children}
-    return {"Chapter": {**fields, "number": None, "source_path": None, "parent_names": []}}
+def chapter(name: str, number: list[int], **fields: Any) -> dict[str, Any]:
+    defaults = {"path": None, "content": "", "sub_items": [], "parent_names": []}
+    return {"Chapter": {"name": name, "number": number, **defaults, **fields}}
 
 
 def main() -> None:
@@ -75,8 +75,13 @@ def main() -> None:
     # The list grows during the loop, until it has everything that can be reached.
     texts = {source: with_book_links(source, markdown_of(source), outside) for source in outside}
 
-    files = [chapter(str(it.relative_to(ROOT)), page_of(it), texts[it], []) for it in sorted(texts)]
-    book["items"] += ["Separator", chapter("Files of the repository", None, "", files)]
+    # The sidebar folds chapters by their numbers, although it does not show them.
+    last = len(book["items"])
+    files = [
+        chapter(str(it.relative_to(ROOT)), [last, n], path=str(page_of(it)), content=texts[it])
+        for n, it in enumerate(sorted(texts), 1)
+    ]
+    book["items"] += ["Separator", chapter("Files of the repository", [last], sub_items=files)]
     json.dump(book, sys.stdout)
 
 

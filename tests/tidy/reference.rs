@@ -172,8 +172,8 @@ fn generate() -> String {
     page.0.push("## Health codes".into());
     page.add_help(
         "`dfs --json status` and the metrics identify each problem by one of these codes. A \
-         cluster that has only notes is healthy. [Failures and recovery](../operations/failures.md) \
-         says what to do.",
+         cluster that has only notes is healthy. \
+         [Failures and recovery](../operations/failures.md) says what to do.",
     );
     let codes = Code::ALL.iter().map(|code| {
         format!("`{}` | {} | {}", code.name(), code.severity().name(), cell(code.meaning()))
