@@ -58,7 +58,7 @@ def with_book_links(source: Path, text: str, outside: list[Path]) -> str:
 
 
 def chapter(name: str, number: list[int], **fields: Any) -> dict[str, Any]:
-    defaults = {"path": None, "content": "", "sub_items": [], "parent_names": []}
+    defaults: dict[str, Any] = {"path": None, "content": "", "sub_items": [], "parent_names": []}
     return {"Chapter": {"name": name, "number": number, **defaults, **fields}}
 
 
