@@ -284,7 +284,7 @@ fn renames_and_removals_in_a_busy_directory_keep_other_files_cached() {
             cluster.call(other, Call::Op(Op::Unlink { parent, name: result }));
             match cluster.run.call(other, stat) {
                 Ok(Reply::Query(QueryReply::Attributes(file))) => assert_eq!(file.links, 0),
-                result => assert_eq!(result, Err(Status::Stale)),
+                result => assert_eq!(result.err(), Some(Status::Stale)),
             }
         }
     }
