@@ -157,3 +157,11 @@ stage_book() {
     mdbook build src/doc
     tests/book.py target/book
 }
+
+stage_costs() {
+    local old
+    install_packages valgrind:valgrind
+    cargo build --quiet --locked --release --bins
+    old=$(tests/build_release.sh "$(awk 'END { print $3 }' tests/releases.txt)" --release)
+    tests/bench/instructions.py "$old" target/release
+}
