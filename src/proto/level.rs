@@ -126,7 +126,8 @@ impl Level {
     ///   summary of what the modes allow their owners. Mounts claim the mapped stores that they
     ///   hold, and other sessions wait for them.
     /// - 30: the log records each mount's host and address, and which mounts may have lost changes.
-    ///   The leader tells a save which directories are forks.
+    ///   The leader tells a save which directories are forks, and a client which inodes its rename
+    ///   or removal has changed. A store claim can be exclusive.
     pub const OWN: Level = Level(30);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

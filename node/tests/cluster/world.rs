@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_node::node::{InjectedBug, Node, NodeConfig, NodeOutput, Start};
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::link::{
     Hello, Lane, LinkAction, LinkEvent, LinkId, NO_LISTENER, ProcessKind, SessionToken,
@@ -491,6 +491,7 @@ impl World {
             let request = self.request(op.clone());
             match self.call(request) {
                 Ok(Response::OpReply { replied, .. }) => return Ok(replied),
+                Ok(Response::Relinked(Needs((replied, ..)))) => return Ok(replied),
                 Ok(other) => panic!("{other:?}"),
                 Err(Status::MissingReceipts) if self.now < end => {
                     self.run(Duration::from_millis(50))

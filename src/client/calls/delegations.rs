@@ -20,27 +20,6 @@ use crate::delegation_policy::speculation::WINDOW;
 use crate::ids::CallId;
 use crate::requests::RequestPurpose;
 
-/// Called for an operation that would go to the leader. If its directory was recalled after the
-/// delegation had paid off, requests that again as soon as it is returned. Returns whether the call
-/// must wait. A change through the leader would invalidate the listing, which the session has kept.
-pub(super) fn regain_directory(cluster: &mut Cluster, op: &Op) -> bool {
-    let may_be_local = matches!(
-        op,
-        Op::Create { .. }
-            | Op::Link { .. }
-            | Op::Rename { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-    );
-    let has_paid_off = |ino: &InodeId| cluster.policy.accounts.has_paid_off(cluster.now(), *ino);
-    let paid_off = op.footprint().directories().find(has_paid_off);
-    let Some(directory) = paid_off.filter(|_| may_be_local) else { return false };
-
-    cluster.request_write(directory, FileKind::Directory);
-    let state = cluster.write_state(directory);
-    state.is_requested || state.is_returning
-}
-
 impl Calls {
     /// Called for an operation that would go to the leader. Requests the delegations to run it
     /// locally instead, in either of two cases:

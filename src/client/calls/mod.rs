@@ -50,7 +50,6 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLoc
 use self::compaction::overwritten_slots::Attempt;
 use self::compaction::planner::CompactionPlanner;
 use self::data_path::{DataPath, Finished};
-use self::delegations::regain_directory;
 use self::journal::local::{WaitReason, directories_to_return};
 use self::range::RangeWork;
 use self::read::extents::ExtentMap;
@@ -266,7 +265,7 @@ impl Calls {
                     self.data.writeback.announce_credit(cluster, directory);
                 }
                 let directories = directories_to_return(cluster, op);
-                if regain_directory(cluster, op)
+                if cluster.regain_directory(op)
                     || self.request_delegations(cluster, new.id, op, !directories.is_empty())
                 {
                     cluster.policy.directories.add_waiting(new.id, op);

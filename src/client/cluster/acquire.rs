@@ -324,6 +324,28 @@ impl Cluster {
         }
     }
 
+    /// Called for an operation that would go to the leader. If its directory was recalled after the
+    /// delegation had paid off, requests that again as soon as it is returned. Returns whether the
+    /// call must wait. A change through the leader would invalidate the listing, which the session
+    /// has kept.
+    pub(crate) fn regain_directory(&mut self, op: &Op) -> bool {
+        let may_be_local = matches!(
+            op,
+            Op::Create { .. }
+                | Op::Link { .. }
+                | Op::Rename { .. }
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+        );
+        let has_paid_off = |ino: &InodeId| self.policy.accounts.has_paid_off(self.now(), *ino);
+        let paid_off = op.footprint().directories().find(has_paid_off);
+        let Some(directory) = paid_off.filter(|_| may_be_local) else { return false };
+
+        self.request_write(directory, FileKind::Directory);
+        let state = self.write_state(directory);
+        state.is_requested || state.is_returning
+    }
+
     /// Records a write or exclusive lock that went through the leader. If that keeps happening,
     /// requests the file's write delegation.
     pub(crate) fn on_written_through(&mut self, ino: InodeId) {

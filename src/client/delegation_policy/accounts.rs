@@ -7,11 +7,11 @@
 //! it again. If it is lost sooner or refused, the price doubles. Nothing depends on the network's
 //! speed.
 //!
-//! A shared cache has hundreds of directories, and a session visits each one too rarely to learn its
-//! price. What is unpaid of a listing or an acquisition at the directory's next recall therefore
-//! becomes the whole session's *debt*. A session in debt lists or acquires a directory only after
-//! many undisturbed requests there. Each request that it sends instead repays one unit, so the waste
-//! stays in proportion to the demand.
+//! A shared cache has hundreds of directories, and a session visits each one too rarely to learn
+//! its price. What is unpaid of a listing or an acquisition at the directory's next recall
+//! therefore becomes the whole session's *debt*. A session in debt lists or acquires a directory
+//! only after many undisturbed requests there. Each request that it sends instead repays one unit,
+//! so the waste stays in proportion to the demand.
 
 use dfs_proto::internal::delegation_costs::{self, CHANGE, WRITE_RECALL, WRITE_TRANSFER};
 use dfs_proto::time::Time;

@@ -68,7 +68,7 @@ pub(crate) struct Page<'a> {
 pub(crate) struct DirectoryAcquisitions {
     in_progress: BTreeMap<InodeId, Acquisition>,
     estimates: Lru<InodeId, Estimate>,
-    /// Calls waiting for a delegation request, a listing or a return. Some may have completed since.
+    /// Calls waiting for a delegation request, a listing or a return. Some may have ended since.
     pub(crate) waiting: BTreeSet<CallId>,
     /// Whether a call is waiting for all acquisitions to finish. No new one starts meanwhile, so
     /// that the call cannot starve.

@@ -37,7 +37,7 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
 use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
-use dfs_proto::wire::internal::relinks::RelinkedReply;
+use dfs_proto::wire::internal::relinks::Relinks;
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
@@ -518,8 +518,8 @@ impl Requests {
             access_updates = Some(updates);
         }
         let mut relinked = None;
-        if let Response::Relinked(Needs(reply)) = response {
-            let RelinkedReply { replied, directories, grants, term, epoch, inodes } = *reply;
+        if let Response::Relinked(Needs((replied, grants, relinks))) = response {
+            let Relinks { inodes, directories, term, epoch } = relinks;
             response = Response::OpReply { replied, directories, grants, term, epoch };
             relinked = Some(inodes);
         }

@@ -20,6 +20,7 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::access::{self, Access};
 use dfs_proto::wire::batch::{Change, NewName, StoredName};
+use dfs_proto::wire::internal::relinks::Relinks;
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{
     ChunkClaim, ChunkLocation, DirectoryEntry, Extent, FileLayout, InodeBlock, LayoutVersion,
@@ -410,6 +411,8 @@ impl World {
             }
             Request::Namespace { number, op, answered_below, .. } => {
                 assert!(number >= answered_below);
+                let relinked =
+                    self.renamed_inodes(&op).filter(|_| !self.outcomes.contains_key(&number));
                 let mut result = match self.outcomes.get(&number) {
                     Some(outcome) => outcome.clone(),
                     None => self
@@ -433,6 +436,13 @@ impl World {
                     self.replies_to_drop -= 1;
                     return None;
                 }
+                if let Some(inodes) = relinked
+                    && let Ok(Response::OpReply { replied, directories, grants, term, epoch }) =
+                        result
+                {
+                    let relinks = Relinks { inodes, directories, term, epoch };
+                    result = Ok(Response::Relinked(Needs((replied, grants, relinks))));
+                }
                 return Some((result, Bytes::new()));
             }
             Request::Query(Query::Sync(_)) if self.silent_writer => {
@@ -446,6 +456,11 @@ impl World {
             _ => return fail(Status::NotSupported),
         };
         Some((Ok(response), Bytes::new()))
+    }
+
+    fn renamed_inodes(&self, op: &Op) -> Option<Vec<InodeId>> {
+        let Op::Rename { from_name, to_name, .. } = op else { return None };
+        Some([from_name, to_name].iter().filter_map(|it| self.names.get(*it)).copied().collect())
     }
 
     fn apply(&mut self, op: Op) -> Result<OpReply, Status> {

@@ -369,10 +369,10 @@ fn response(response: &Response) -> Result<(), Status> {
             require(directories.len() <= CHANGED_DIRECTORIES_MAX)?;
             self::grants(grants)
         }
-        Response::Relinked(Needs(reply)) => {
-            require(reply.directories.len() <= CHANGED_DIRECTORIES_MAX)?;
-            require(reply.inodes.len() <= RELINKED_INODES_MAX)?;
-            grants(&reply.grants)
+        Response::Relinked(Needs((_, granted, relinks))) => {
+            require(relinks.directories.len() <= CHANGED_DIRECTORIES_MAX)?;
+            require(relinks.inodes.len() <= RELINKED_INODES_MAX)?;
+            grants(granted)
         }
         Response::Backlogged(Needs((_, granted, ..))) => grants(granted),
         Response::Renewed { time, .. } => timestamp(time),

@@ -23,7 +23,7 @@ use crate::wire::fsck::{Check, Checked};
 use crate::wire::internal::access_times::{AccessUpdates, RenewAfter, RenewedLease};
 use crate::wire::internal::breakdown::Breakdown;
 use crate::wire::internal::patience::AwaitedClient;
-use crate::wire::internal::relinks::RelinkedReply;
+use crate::wire::internal::relinks::Relinks;
 use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
 use crate::wire::internal::sessions::{ClientDescription, SessionReport};
 use crate::wire::internal::{
@@ -502,7 +502,7 @@ pub enum Response {
     Backlogged(Needs<28, (OpReply, Vec<Grant>, Term, Epoch)>),
     /// Replaces `OpReply` for a rename or removal, if the leader knows which inodes it has changed.
     #[doc(hidden)]
-    Relinked(Needs<30, Box<RelinkedReply>>),
+    Relinked(Needs<30, (OpReply, Vec<Grant>, Relinks)>),
 }
 
 /// The state of a member's namespace replica, as reported to the leader.

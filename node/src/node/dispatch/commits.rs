@@ -8,7 +8,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
-use dfs_proto::wire::internal::relinks::{RELINKED_SINCE, RelinkedReply};
+use dfs_proto::wire::internal::relinks::{RELINKED_SINCE, Relinks};
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -181,8 +181,8 @@ impl Node {
             && self.io.level_of(reply_to.link) >= RELINKED_SINCE
             && let Ok(Response::OpReply { replied, directories, grants, term, epoch }) = response
         {
-            let reply = RelinkedReply { replied, directories, grants, term, epoch, inodes };
-            response = Ok(Response::Relinked(Needs(reply.into())));
+            let relinks = Relinks { inodes, directories, term, epoch };
+            response = Ok(Response::Relinked(Needs((replied, grants, relinks))));
         }
         self.io.reply(reply_to, response, Bytes::new());
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_node::node::{Node, NodeConfig, NodeOutput, Start};
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::link::{
     Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken,
@@ -84,7 +84,7 @@ impl Leader {
     /// As with `revoke_after=4s` on all mounts.
     fn shorten_grace_periods(&mut self) {
         for session in Vec::from_iter(self.links.keys().copied()) {
-            self.call(session, Request::SetRevokeDelay(dfs_proto::level::Needs(4000))).unwrap();
+            self.call(session, Request::SetRevokeDelay(Needs(4000))).unwrap();
         }
     }
 
@@ -309,6 +309,7 @@ impl Leader {
 fn op_reply(response: Response) -> (OpReply, Vec<Grant>) {
     match response {
         Response::OpReply { replied, grants, .. } => (replied, grants),
+        Response::Relinked(Needs((replied, grants, _))) => (replied, grants),
         other => panic!("{other:?}"),
     }
 }
@@ -458,7 +459,7 @@ fn open_file_keeps_its_data_delegated_until_a_write() {
         leader.acknowledge(session);
     }
     leader.op(A, chmod(ino, 0o644)).unwrap();
-    let acquire = Op::AcquireWrites(dfs_proto::level::Needs(vec![ino]));
+    let acquire = Op::AcquireWrites(Needs(vec![ino]));
     assert_eq!(leader.op(A, acquire).err(), Some(Status::Conflict));
     let request = leader.send_op(A, write(ino, "new"));
     assert_eq!(leader.response(A, request), None);

@@ -204,7 +204,7 @@ fn removal_suspends_unresponsive_writer() {
     let removal = leader.send_op(A, remove_tree("d"));
     leader.advance_renewing(2 * limits::SESSION_LEASE, &[A]);
     let answer = leader.response(A, removal);
-    assert!(matches!(answer, Some(Ok(Response::OpReply { replied: OpReply::Done, .. }))));
+    assert!(matches!(answer, Some(Ok(Response::Relinked(Needs((OpReply::Done, ..)))))));
     assert_eq!(leader.renew(B), Err(Status::RightLost));
     leader.advance_renewing(Duration::from_secs(5), &[A]);
     assert_eq!(leader.node.namespace().usage().inodes, inodes - 1, "B may have the file open");

@@ -1,24 +1,21 @@
 //! Tells a client which inodes its rename or removal has changed. It names them only by their
-//! directory entries, which it need not have cached. Without this it must drop the cached attributes
-//! of all files.
+//! directory entries, which it need not have cached. Without this it must drop the cached
+//! attributes of all files.
 
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
 use crate::types::{Attributes, Epoch, InodeId, Term};
-use crate::wire::message::Grant;
-use crate::wire::namespace::OpReply;
 
-/// First protocol level with [`RelinkedReply`].
+/// First protocol level with `Response::Relinked`.
 pub const RELINKED_SINCE: Level = Level::new(30);
 
-/// The fields of `Response::OpReply`, and the inodes that were moved, replaced or unlinked.
+/// The inodes that were moved, replaced or unlinked. The other fields are those of
+/// `Response::OpReply`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RelinkedReply {
-    pub replied: OpReply,
+pub struct Relinks {
+    pub inodes: Vec<InodeId>,
     pub directories: Vec<Attributes>,
-    pub grants: Vec<Grant>,
     pub term: Term,
     pub epoch: Epoch,
-    pub inodes: Vec<InodeId>,
 }
