@@ -329,7 +329,8 @@ fn a_removed_snapshot_comes_back_by_any_path_into_it() {
     assert_eq!(dfs(&format!("cat {file}")).text(), "monday");
     assert_eq!(dfs("ls /p").text(), "");
     for path in ["/p/.snap/friday", "/p/.snap/monday/other", "/p/live/.snap"] {
-        assert!(dfs(&format!("restore $ {path}")).failed().contains("is not in save"));
+        let error = dfs(&format!("restore $ {path}")).failed();
+        assert!(error.contains("is not in save") && error.contains("no other"), "{error}");
     }
 
     for (arguments, copy) in [

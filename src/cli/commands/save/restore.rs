@@ -164,7 +164,7 @@ fn restore(
     let (mut packs, missing) = repository.packs_of(save);
     let relative: Vec<Name> = components(&wanted).split_off(components(&root).len());
     let found = Selection::find(&mut packs, save, &relative).map_err(malformed)?;
-    let mut selection = found.ok_or_else(|| not_found_error(&wanted, &name))?;
+    let mut selection = found.ok_or_else(|| not_found_error(&wanted, &name, options))?;
     if options.to.is_none() && !options.check {
         let whole = Selection::whole_snapshots(&mut packs, save, &relative).map_err(malformed)?;
         selection = whole.unwrap_or(selection);
@@ -375,13 +375,14 @@ fn restore(
     }
 }
 
-fn not_found_error(path: &TreePath, save: &str) -> Failure {
+fn not_found_error(path: &TreePath, save: &str, options: &Options) -> Failure {
     let path = path.display();
     let advice = match mounts::path_in_cluster(path) {
         Some((_, cluster_path)) if cluster_path != path => {
             format!("in the cluster, it is {cluster_path}")
         }
-        _ => "use --save to choose another".to_string(),
+        _ if options.save.is_some() => "without --save, all saves are searched".to_string(),
+        _ => "no other readable save has it".to_string(),
     };
     Failure::new(format!("{path}: is not in save {save}; {advice}"))
 }
