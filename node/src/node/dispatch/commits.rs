@@ -178,7 +178,7 @@ impl Node {
         {
             response = Ok(Response::Backlogged(Needs((replied, grants, term, epoch))));
         } else if let Some(inodes) = relinked
-            && self.io.level_of(reply_to.link) >= RELINKED_SINCE
+            && self.io.level_of(reply_to.link).min(self.io.map.level.0) >= RELINKED_SINCE
             && let Ok(Response::OpReply { replied, directories, grants, term, epoch }) = response
         {
             let relinks = Relinks { inodes, directories, term, epoch };
