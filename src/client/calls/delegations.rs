@@ -123,9 +123,6 @@ impl Calls {
             }
             if is_granted && is_directory {
                 cluster.policy.accounts.on_granted(ino);
-                if let Some(attrs) = cluster.cache.delegations.cached_attributes(ino) {
-                    cluster.policy.accounts.on_subdirectory_granted(attrs.parent);
-                }
             }
 
             let skip_check = cluster.io.has_injected_bug(InjectedBug::NamesAssumed);

@@ -278,7 +278,11 @@ impl Cluster {
         }
         let Some(attrs) = self.cache.delegations.cached_attributes(ino) else { return false };
 
-        let expects_more = attrs.kind == FileKind::Directory || self.open_inodes.is_open(ino);
+        // If this machine vanished, whoever has needed the directory before would have to wait.
+        let expects_more = match attrs.kind {
+            FileKind::Directory => !self.policy.accounts.is_shared(ino),
+            _ => self.open_inodes.is_open(ino),
+        };
         let unused = if expects_more { UNUSED_DIRECTORY } else { UNUSED_FILE };
         attrs.ctime > self.policy.sync_points.current.timestamp
             && self.requests.cluster_now(now).is_none_or(|now| attrs.ctime.after(unused) > now)
@@ -324,22 +328,17 @@ impl Cluster {
         }
     }
 
-    /// Called for an operation that would go to the leader. If its directory was recalled after the
-    /// delegation had paid off, requests that again as soon as it is returned. Returns whether the
-    /// call must wait. A change through the leader would invalidate the listing, which the session
-    /// has kept.
+    /// Called for an operation that would go to the leader. If it creates an entry in a directory
+    /// that was recalled after the delegation had paid off, requests that again as soon as it is
+    /// returned. Returns whether the call must wait. A change through the leader would invalidate
+    /// the listing, which the session has kept.
+    ///
+    /// A rename or removal is more likely to be a job's last change than the first of many.
     pub(crate) fn regain_directory(&mut self, op: &Op) -> bool {
-        let may_be_local = matches!(
-            op,
-            Op::Create { .. }
-                | Op::Link { .. }
-                | Op::Rename { .. }
-                | Op::Unlink { .. }
-                | Op::Rmdir { .. }
-        );
-        let has_paid_off = |ino: &InodeId| self.policy.accounts.has_paid_off(self.now(), *ino);
-        let paid_off = op.footprint().directories().find(has_paid_off);
-        let Some(directory) = paid_off.filter(|_| may_be_local) else { return false };
+        let Op::Create { parent: directory, .. } = *op else { return false };
+        if !self.policy.accounts.has_paid_off(self.now(), directory) {
+            return false;
+        }
 
         self.request_write(directory, FileKind::Directory);
         let state = self.write_state(directory);

@@ -3,7 +3,7 @@
 //! speculation.
 //!
 //! A write delegation is requested once the changes through the leader have cost as much as its
-//! *price*. If it is recalled after its local changes have paid for that, the next change requests
+//! *price*. If it is recalled after its local changes have paid for that, the next create requests
 //! it again. If it is lost sooner or refused, the price doubles. Nothing depends on the network's
 //! speed.
 //!
@@ -59,6 +59,8 @@ struct Account {
     /// The requests since the last recall that went to the leader while the session was in debt.
     requests: usize,
     demand: Demand,
+    /// Whether another session has ever recalled the write delegation.
+    is_shared: bool,
 }
 
 #[derive(Debug, Default)]
@@ -87,9 +89,13 @@ impl DirectoryAccounts {
         demand.spent >= demand.price.max(PRICE_MIN)
     }
 
-    /// Whether the next change should wait to regain the write delegation.
+    /// Whether the next create should wait to regain the write delegation.
     pub(crate) fn has_paid_off(&self, now: Time, directory: InodeId) -> bool {
         self.demand(now, directory).outcome == Outcome::PaidOff
+    }
+
+    pub(crate) fn is_shared(&self, directory: InodeId) -> bool {
+        self.accounts.get(&directory).is_some_and(|account| account.is_shared)
     }
 
     fn demand(&self, now: Time, directory: InodeId) -> Demand {
@@ -186,14 +192,16 @@ impl DirectoryAccounts {
     }
 
     pub(crate) fn on_refused(&mut self, now: Time, directory: InodeId) {
-        self.raise_price(now, directory, 2 * PRICE_MIN, Outcome::Refused);
+        self.raise_price(now, directory, PRICE_MIN, Outcome::Refused);
     }
 
     /// The leader refuses a directory whose subdirectories others use, so it may decide differently
-    /// once it has granted one of those.
-    pub(crate) fn on_subdirectory_granted(&mut self, directory: InodeId) {
+    /// once it has removed one of those for this session. If it has refused again and again, only
+    /// the last one makes a difference.
+    pub(crate) fn on_subdirectory_removed(&mut self, directory: InodeId, was_last: bool) {
         if let Some(Account { demand, .. }) = self.accounts.get_mut(&directory)
             && demand.outcome == Outcome::Refused
+            && (was_last || demand.price <= 2 * PRICE_MIN)
         {
             demand.spent = demand.spent.max(demand.price);
         }
@@ -204,6 +212,7 @@ impl DirectoryAccounts {
     }
 
     pub(crate) fn on_write_recalled(&mut self, now: Time, directory: InodeId) {
+        self.account(directory).is_shared = true;
         self.settle(now, directory, WRITE_RECALL, Outcome::PaidOff);
     }
 
@@ -282,15 +291,21 @@ mod tests {
     }
 
     #[test]
-    fn granted_subdirectory_ends_the_wait_after_a_refusal() {
+    fn removed_subdirectory_ends_the_wait_after_a_refusal() {
         let mut accounts = DirectoryAccounts::default();
         accounts.on_refused(NOW, SHARED);
         accounts.on_listing_failed(NOW, QUIET);
 
         for (directory, may_request) in [(SHARED, true), (QUIET, false)] {
             assert!(!accounts.may_request(NOW, directory));
-            accounts.on_subdirectory_granted(directory);
+            accounts.on_subdirectory_removed(directory, false);
             assert_eq!(accounts.may_request(NOW, directory), may_request);
+        }
+
+        (0..2).for_each(|_| accounts.on_refused(NOW, SHARED));
+        for was_last in [false, true] {
+            accounts.on_subdirectory_removed(SHARED, was_last);
+            assert_eq!(accounts.may_request(NOW, SHARED), was_last);
         }
     }
 

@@ -30,7 +30,7 @@ use crate::ids::CallId;
 /// Two changes within this time justify a request.
 pub(crate) const WINDOW: Duration = Duration::from_secs(2);
 /// Idle time after which a delegation is returned. An open or locked file counts like a
-/// directory.
+/// directory, and a directory that others have needed like a closed file.
 pub(crate) const UNUSED_FILE: Duration = Duration::from_secs(2);
 pub(crate) const UNUSED_DIRECTORY: Duration = Duration::from_secs(10);
 

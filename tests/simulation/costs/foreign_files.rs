@@ -350,8 +350,33 @@ fn removing_a_tree_delegated_elsewhere_rarely_waits() {
     let recalls = cluster.counters(creator).recalls;
     println!("{waits} waits and {recalls} recalls for {directories} directories");
     // Each subtree stays on the creator's path until the leader has seen a change in it.
-    assert!(waits <= directories * 3 / 4, "{waits} waits for {directories} directories");
+    assert!(waits <= directories * 3 / 5, "{waits} waits for {directories} directories");
     assert!(recalls <= directories * 9 / 10, "{recalls} recalls");
+}
+
+/// The refusal of a directory must not outlast the subdirectories that have caused it.
+#[test]
+fn files_are_removed_locally_once_the_subdirectories_are_gone() {
+    let mut cluster = Cluster::new(70, 3);
+    let [creator, client] = [(); 2].map(|()| cluster.writeback_client());
+    let top = cluster.add_inode(creator, create_op(ROOT, "top", NewKind::Directory, true));
+    let mut waits_with_files = |files| {
+        let parent = create_op(top, &format!("with{files}"), NewKind::Directory, true);
+        let parent = cluster.add_inode(creator, parent);
+        for number in 0..3 {
+            create_tree(&mut cluster, creator, parent, &directory(number), 0);
+        }
+        for number in 0..files {
+            let file = create_op(parent, &file(number), NewKind::File, true);
+            let ino = cluster.add_inode(creator, file);
+            cluster.close(creator, ino);
+        }
+        cluster.run.run_for(15 * SECOND);
+        remove_all(&mut cluster, client, parent)
+    };
+
+    let [without, with] = [0, 40].map(&mut waits_with_files);
+    assert!(with <= without + 3, "{with} waits with 40 more files, and {without} without");
 }
 
 #[test]

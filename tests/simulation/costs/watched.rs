@@ -219,6 +219,35 @@ fn waiting_for_a_marker_costs_the_writer_a_few_requests_per_check() {
     assert!(requests <= 200, "{requests} requests for 1,000 files");
 }
 
+/// Otherwise the writer's machine could block the watcher by vanishing after its work is done.
+#[test]
+fn a_writer_does_not_keep_a_watched_directory_after_its_last_change() {
+    for ends_with_rename in [true, false] {
+        let mut cluster = Cluster::new(115, 3);
+        let [writer, watcher] = [(); 2].map(|()| cluster.writeback_client());
+        let parent = cluster.add_inode(writer, create_op(ROOT, "out", NewKind::Directory, true));
+        let create = |cluster: &mut Cluster, text: &str| {
+            let ino = cluster.add_inode(writer, create_op(parent, text, NewKind::File, true));
+            cluster.close(writer, ino);
+        };
+        let is_held = |cluster: &Cluster| cluster.leader().namespace().writer(parent).is_some();
+        (0..50).for_each(|number| create(&mut cluster, &number.to_string()));
+        cluster.call(watcher, Call::Query(Query::Lookup { parent, name: name("0") }));
+
+        if ends_with_rename {
+            let (from_name, to_name, mode) = (name("0"), name("DONE"), RenameMode::Replace);
+            let rename =
+                Op::Rename { from_parent: parent, from_name, to_parent: parent, to_name, mode };
+            cluster.call(writer, Call::Op(rename));
+        } else {
+            create(&mut cluster, "DONE");
+            assert!(is_held(&cluster), "more files could follow");
+            cluster.run.run_for(5 * SECOND);
+        }
+        assert!(!is_held(&cluster), "{ends_with_rename}");
+    }
+}
+
 #[test]
 fn listing_a_growing_directory_takes_far_fewer_requests_than_it_has_files() {
     let mut site = Site::new(2, millis(2), Some(NEW_LINUX), 1000);
