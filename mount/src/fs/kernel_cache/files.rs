@@ -342,9 +342,15 @@ impl Files {
             // The kernel updates and unlocks a page before it sends the write. In between, another
             // thread may have dropped the page and read the old data.
             file.mark_stale(span.intersection(read));
-            if span.overlaps(read) {
-                self.refresh(ino, None);
+            if !span.overlaps(read) {
+                return;
             }
+
+            let raises_size = end > file.kernel_size() && end == file.size();
+            if raises_size && open.mappable_handles > 0 {
+                self.refreshes.entry(ino).or_insert_with(|| Refresh::after_extending_write(end));
+            }
+            self.refresh(ino, None);
         }
     }
 

@@ -88,6 +88,12 @@ pub(super) struct Refreshed {
 }
 
 impl Refresh {
+    /// Skips the first step, because the writer is about to raise the size anyway. Until then,
+    /// dropping a dirty page would write it back, which zeroes the bytes beyond the size.
+    pub fn after_extending_write(size: u64) -> Self {
+        Refresh { step: Step::Extend, size, joined_size: size, ..Refresh::default() }
+    }
+
     pub fn has_started(&self) -> bool {
         self.step != Step::DropStale || self.sent.is_some()
     }

@@ -248,6 +248,14 @@ fn size_is_not_lowered_once_the_file_has_regrown() {
     run_seeds([100_037].into_iter(), |seed, linux, load| share_file(seed, linux, load, workload));
 }
 
+/// The mount drops a page with stores right after a cached write has extended it.
+#[test]
+fn own_invalidation_does_not_zero_an_extending_write() {
+    let roles: &[Role] = &[Writer, Writer, Follower, Watcher, Toucher];
+    let workload = small_file([roles; 2], Handover::Lock, ALL_STEPS);
+    run_seeds([700_744].into_iter(), |seed, linux, load| share_file(seed, linux, load, workload));
+}
+
 #[test]
 fn nocache_has_no_exceptions() {
     let roles: &[Role] = &[Writer, SlotWriter, Follower, Watcher, Toucher];

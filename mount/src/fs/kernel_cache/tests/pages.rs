@@ -311,6 +311,21 @@ fn held_reply_keeps_the_size_of_a_write_during_the_refresh() {
 }
 
 #[test]
+fn page_of_a_mappable_file_is_dropped_only_after_a_write_has_raised_the_size() {
+    let mut harness = Harness::with_page(true);
+    let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+    harness.cache_policy(&Request::Open { ino: INO, mode }, Reply::Opened(Handle(2)));
+
+    harness.thread = 2; // The page may have been reread, so the write starts a refresh.
+    harness.finish_write(&write(100, WriteKind::At), 100, sized(2, 103));
+    harness.expect_reply();
+    harness.expect_nothing();
+
+    assert_eq!(harness.extension(), Some(103));
+    harness.complete_invalidation(FIRST_PAGE);
+}
+
+#[test]
 fn lookup_of_another_visit_does_not_hide_a_blocked_one() {
     let (mut harness, _) = lowering(&lookup(), Reply::Entry(sized(2, 50)));
     harness.kernel_cache.notifications.send(Notification::Visit(INO, Visit::Flush));
