@@ -11,7 +11,8 @@
 //!   session. The recall drops those pages first, and so does a direct write.
 //! - Near the limit of a quota, the leader holds a write until all delegations there are returned.
 //!   If that write blocks the recall's drain, an exclusive claim takes the delegation's place.
-//! - A file that no other mount has open gets its delegation instead of losing many pages.
+//! - A file that no other mount has open gets its delegation if its twins would not fit. It does
+//!   not get it sooner, because the delegation blocks even readers if this machine vanishes.
 
 use std::time::Duration;
 
@@ -31,9 +32,7 @@ const BACKLOG_BYTES_MIN: usize = 1 << 20;
 /// deadlock if it waited for the eviction itself.
 const READ_DELAY: Duration = Duration::from_millis(100);
 const READ_DELAY_MAX: Duration = Duration::from_secs(1);
-/// An open asks for the write delegation if it would drop this fraction of the budget.
-const LARGE_DROP_SHARE: usize = 8;
-/// It waits for the answer for this long, and then drops the pages after all.
+/// How long an open waits for the write delegation, before it drops the pages after all.
 const DELEGATION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 pub(super) fn has_exclusive_claims(facts: &Facts) -> bool {
@@ -176,17 +175,22 @@ impl Mappings {
         }
 
         let file = (facts.file)(ino);
-        let has_many = file.cached_bytes > (self.twin_budget / LARGE_DROP_SHARE) as u64;
+        let has_many = file.cached_bytes > self.delegation_threshold() as u64;
         (has_many && file.is_leased && self.may_rely_on_delegation(facts, &file)).then_some(ino)
+    }
+
+    /// The size of twins that justifies a write delegation. The rest of the budget is for the reads
+    /// until it is granted.
+    fn delegation_threshold(&self) -> usize {
+        self.twin_budget / 4 * 3
     }
 
     /// Keeps the twins within their budget.
     pub fn evict_twins(&mut self, facts: &Facts, ino: InodeId) {
-        let is_half_full = |it: &Self| it.twins.table().memory() > it.twin_budget / 2;
-        if is_half_full(self) {
+        if self.twins.table().memory() > self.twin_budget / 2 {
             self.twins.forget_closed();
         }
-        if is_half_full(self)
+        if self.twins.table().memory() > self.delegation_threshold()
             && let file = (facts.file)(ino)
             && !file.delegation.is_held()
             && self.may_rely_on_delegation(facts, &file)

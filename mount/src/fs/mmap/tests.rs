@@ -129,13 +129,26 @@ fn an_open_waits_only_briefly_for_the_delegation() {
 }
 
 #[test]
+fn an_open_does_not_take_the_delegation_for_pages_whose_twins_would_fit() {
+    let (mut scene, _) = Scene::open(WriteDelegation::None);
+    scene.mappings.discard_handle(HANDLE);
+    scene.file.cached_bytes = scene.mappings.twin_budget as u64 / 2;
+
+    let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
+    let actions = scene.request(Request::Open { ino: INO, mode });
+    assert!(matches!(actions[..], [Action::Start(_)]), "{actions:?}");
+}
+
+#[test]
 fn a_twin_stays_until_its_page_is_dropped() {
     let (mut scene, _) = Scene::open(WriteDelegation::None);
     scene.mappings.set_twin_budget(3 * PAGE as usize);
     scene.read(0);
-    assert!(matches!(scene.read(1)[..], [Action::RequestDelegation(INO)]));
+    assert!(scene.read(1).is_empty(), "twins that fit need no delegation");
 
-    let [Action::Drain { id, .. }] = scene.read(2)[..] else { panic!("nothing is evicted") };
+    let [Action::RequestDelegation(INO), Action::Drain { id, .. }] = scene.read(2)[..] else {
+        panic!("nothing is evicted")
+    };
     assert_eq!(written_bytes(&scene.write_back()), 1);
 
     scene.on(|mappings, facts| mappings.on_drained(facts, id));
