@@ -187,6 +187,26 @@ fn a_job_can_replace_a_damaged_file_by_a_rename() {
 }
 
 #[test]
+fn a_service_that_keeps_appending_to_its_log_is_refused_once() {
+    for (kind, ends_damage) in [(WriteKind::Append, true), (WriteKind::At, false)] {
+        let world = &mut caching_world(1);
+        let app = make(world, ROOT, "app", NewKind::Directory);
+        let logs = make(world, app, "logs", NewKind::Directory);
+        let log = buffer_write(world, logs);
+        world.lose_session();
+
+        let handle = world.open(log, true);
+        world.write(log, handle, 0, b"line", kind);
+        assert!(create_fails(world, app) && create_fails(world, app), "it had noticed nothing");
+
+        world.write(log, handle, 4, b"line", kind);
+        assert_eq!(create_fails(world, app), !ends_damage);
+        let rotation = world.call(rename((logs, "f"), (logs, "f.1")));
+        assert_eq!(rotation == Reply::Done, ends_damage);
+    }
+}
+
+#[test]
 fn missing_files_stop_other_jobs_only_until_their_own_has_failed() {
     let world = &mut caching_world(1);
     let [out, done] = ["out", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));

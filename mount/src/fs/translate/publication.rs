@@ -11,6 +11,8 @@
 //! The damage ends when the file is removed, replaced, emptied, or written and synced. Other
 //! mounts' removals are noticed by checking the path to a damaged file before each refusal. A
 //! temporary file is no marker, and fails only once, so that a job can replace a file by a rename.
+//! A job that appends to its file after a refusal has not finished it, but keeps a log. That ends
+//! the damage too, or a service could never create a file again.
 //!
 //! A file whose creation was lost cannot be removed. All that the mount sees of `rm -f out/data` is
 //! a lookup, and of `rm -f out/*` a listing. Such a *search* therefore counts as the removal, as
@@ -33,7 +35,7 @@ use super::damage::Damage;
 use super::parents::{Parents, UNKNOWN};
 use super::pending_errors::{PendingErrors, SOME_LOSS};
 use crate::fs::ledger::{DamagedLink, Entry, Job, Link, Mark};
-use crate::fs::requests::{Reply, Request, Token};
+use crate::fs::requests::{Reply, Request, Token, WriteKind};
 
 /// Maximum number of remembered refusals. A copy follows its refused rename at once.
 const REFUSED_MOVES_MAX: usize = 1024;
@@ -63,6 +65,7 @@ enum Action {
     Rewrite(InodeId),
     Sync(InodeId),
     Write(InodeId),
+    Append(InodeId),
     /// Can only tell its job about a loss.
     Close,
 }
@@ -115,6 +118,8 @@ pub(crate) struct Publication {
     refused_moves: VecDeque<RefusedMove>,
     /// The jobs that have had an error since their last loss, with its thread. Oldest first.
     informed: VecDeque<(Job, u32)>,
+    /// Those of them that have had a call refused.
+    refused_jobs: BTreeSet<Job>,
     /// Each job's searches that have not been applied yet, with the first thread that made each.
     searches: BTreeMap<Job, BTreeMap<Search, u32>>,
     /// The damaged files that have been written since.
@@ -132,6 +137,7 @@ impl Publication {
     ) {
         self.rewritten.remove(&ino);
         self.informed.retain(|(job, _)| *job != parents.writer(ino));
+        self.refused_jobs.remove(&parents.writer(ino));
         self.searches.clear();
         for link in parents.links_of(ino).filter(|it| parents.inode_at(it.entry) == Some(ino)) {
             self.add_path(link, parents.writer(ino), &may_be_missing, parents, errors);
@@ -288,7 +294,10 @@ impl Publication {
                 repaired.extend(self.damage.at(to))
             }
             (Action::Search(search), _) => self.on_searched(search, job, thread),
-            (Action::Write(ino), _) => self.on_written(ino),
+            (Action::Append(ino), _) if self.refused_jobs.contains(&job) => {
+                repaired.extend(self.damage.links_of(ino).filter(|link| link.job == job))
+            }
+            (Action::Write(ino) | Action::Append(ino), _) => self.on_written(ino),
             (Action::Rewrite(ino), _) => {
                 repaired.extend(self.damage.links_of(ino));
                 repaired.extend(parents.links_of(ino).flat_map(|link| self.damage.at(link.entry)));
@@ -335,7 +344,10 @@ impl Publication {
             Request::OpenDirectory { ino } if self.damage.below(ino).next().is_some() => {
                 Action::Search(Search::Listing(ino))
             }
-            Request::Write { ino, .. } if self.damage.contains(ino) => Action::Write(ino),
+            Request::Write { ino, kind, .. } if self.damage.contains(ino) => match kind {
+                WriteKind::Append => Action::Append(ino),
+                _ => Action::Write(ino),
+            },
             Request::Flush { ino, .. } if self.damage.contains(ino) => Action::Close,
             Request::Open { ino, mode } if mode.truncate => Action::Rewrite(ino),
             Request::Open { ino, mode } if !mode.write => Action::Read(ino),
@@ -394,14 +406,17 @@ impl Publication {
             self.remember(RefusedMove { job, source, to });
         }
         self.inform(job, thread);
+        self.refused_jobs.insert(job);
         self.attempts.remove(&token);
         Admission::Refuse(status)
     }
 
     fn inform(&mut self, job: Job, thread: u32) {
         self.informed.retain(|other| *other != (job, thread));
-        if self.informed.len() == JOBS_MAX {
-            self.informed.pop_front();
+        if self.informed.len() == JOBS_MAX
+            && let Some((oldest, _)) = self.informed.pop_front()
+        {
+            self.refused_jobs.remove(&oldest);
         }
         self.informed.push_back((job, thread));
     }
