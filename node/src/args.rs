@@ -134,8 +134,8 @@ pub fn command() -> Command {
         .value_parser(clap::value_parser!(PathBuf))
         .display_order(count.get_display_order())
         .help(
-            "Save the cluster's files to this existing directory, periodically and when it stops. \
-             A new cluster restores them before it serves. Set it on at least one of the --peers",
+            "Save the cluster's files to this directory, periodically and when it stops. A new \
+             cluster restores them before it serves. Set it on at least one of the --peers",
         );
     let save_every = Arg::new("save-every")
         .long("save-every")
