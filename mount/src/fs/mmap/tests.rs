@@ -136,7 +136,7 @@ fn an_open_does_not_take_the_delegation_for_pages_whose_twins_would_fit() {
 
     let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
     let actions = scene.request(Request::Open { ino: INO, mode });
-    assert!(matches!(actions[..], [Action::Start(_)]), "{actions:?}");
+    assert!(actions.is_empty(), "{actions:?}");
 }
 
 #[test]
