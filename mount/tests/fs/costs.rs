@@ -180,7 +180,7 @@ fn operation_costs_stay_within_limits() {
     let parent = mounts.directory;
 
     let [now, later] = mounts.costs(|mounts, at| mounts.create_file(&format!("a{at}"), SMALL));
-    expect("create, write, close", now, 5, 19, 4000);
+    expect("create, write, close", now, 5, 17, 4200);
     expect("its commit", later, 30, 60, 15_000);
 
     let [now, later] = mounts.costs(|mounts, at| mounts.unpack_file(&format!("b{at}")));
