@@ -606,6 +606,7 @@ impl Connection {
             },
         };
         self.lane = local.lane;
+        self.liveness = Liveness::new(&local);
         self.level = handshake::link_level(&local, &peer);
         self.is_client = peer.kind == ProcessKind::Client;
         self.carries_session = local.kind == ProcessKind::Client && local.lane == Lane::Control;

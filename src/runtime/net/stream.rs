@@ -106,11 +106,16 @@ impl Stream {
             libc::getsockopt(self.as_raw_fd(), libc::SOL_TCP, libc::TCP_INFO, buffer, &mut length);
             info.assume_init()
         };
+        let mut queued_bytes: libc::c_int = 0;
+        // SAFETY: the kernel writes one `int`.
+        unsafe { libc::ioctl(self.as_raw_fd(), libc::TIOCOUTQ, &mut queued_bytes) };
+
         let silent_millis = info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv);
         TcpState {
             silence: Duration::from_millis(silent_millis.into()),
             unanswered: info.tcpi_retransmits.max(info.tcpi_probes),
-            has_data_in_flight: info.tcpi_unacked > 0,
+            queued_bytes: queued_bytes as usize,
+            is_receiving: Duration::from_millis(info.tcpi_last_data_recv.into()) < CHECK_INTERVAL,
         }
     }
 

@@ -1,5 +1,7 @@
 //! A firewall forgets connections, or a client's address changes. Calls may pause, but not fail.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_proto::random::Random;
@@ -52,6 +54,38 @@ fn dead_connections_only_pause_calls() {
             let reply = call_across_drop(&mut run, reader, read, None);
             assert!(matches!(reply, Reply::Bytes(bytes) if bytes == data));
             run.run_for(6 * SECOND);
+        }
+    });
+}
+
+#[test]
+fn a_proxy_that_stops_forwarding_only_pauses_transfers() {
+    with_seeds(4, |seed| {
+        let plan = Plan::basic(seed).without_faults();
+        let nodes = vec![256 << 20; plan.nodes.len()];
+        let mut run = Run::new(Plan { nodes, ..plan }, None);
+        run.form();
+        run.world.op_timeout = Some(Duration::from_secs(120));
+        let [writer, reader] = [0, 1].map(|client| run.start_client(client));
+
+        // The first round opens the connections to all nodes.
+        for (round, chunks) in [(0, 12), (1, 2)] {
+            let ino = create_file(&mut run, writer, &format!("file{round}"));
+            let began = run.world.now;
+            if round > 0 {
+                [writer, reader].into_iter().for_each(|client| run.world.stall_proxy(client));
+            }
+
+            for byte in 1..=chunks {
+                let data = Bytes::from(vec![16 * round + byte; 200_000]);
+                run.call_ok(writer, write(ino, &data));
+                run.call_ok(writer, Call::Sync { ino });
+                let range = ByteRange { offset: 0, length: data.len() as u64 };
+                let reply = run.call_ok(reader, Call::Read { ino, range });
+                assert!(matches!(reply, Reply::Bytes(bytes) if bytes == data));
+            }
+            let took = (run.world.now - began) / SECOND;
+            assert!(took < 50, "the transfers took {took} s");
         }
     });
 }

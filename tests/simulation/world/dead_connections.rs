@@ -20,10 +20,16 @@ pub struct DeadPath {
     since: u64,
     sending_since: Option<u64>,
     probing_since: Option<u64>,
+    /// Whether a proxy acknowledges the packets, and then drops their data.
+    is_acknowledged: bool,
 }
 
 impl DeadPath {
     fn state(&self, now: u64) -> TcpState {
+        if self.is_acknowledged {
+            return TcpState::default();
+        }
+
         let unanswered = match (self.sending_since, self.probing_since) {
             (Some(since), _) => u64::from(((now - since) / RETRANSMIT_AFTER + 1).ilog2()),
             (None, Some(since)) => (now - since).div_ceil(SECOND),
@@ -32,7 +38,8 @@ impl DeadPath {
         TcpState {
             silence: Duration::from_nanos(now - self.since),
             unanswered: unanswered.min(u8::MAX.into()) as u8,
-            has_data_in_flight: self.sending_since.is_some(),
+            queued_bytes: self.sending_since.is_some().into(),
+            is_receiving: false,
         }
     }
 }
@@ -48,6 +55,15 @@ impl World {
                 connection.dead.get_or_insert(DeadPath { since: self.now, ..DeadPath::default() });
                 self.schedule(self.now, Event::LivenessCheck(id));
             }
+        }
+    }
+
+    /// Makes a proxy stop forwarding the present connections of the process.
+    pub fn stall_proxy(&mut self, pid: Pid) {
+        for (id, _) in self.network.ends_of(pid) {
+            let connection = self.network.connections.get_mut(&id).expect("just listed");
+            connection.dead = Some(DeadPath { is_acknowledged: true, ..DeadPath::default() });
+            self.schedule(self.now, Event::LivenessCheck(id));
         }
     }
 

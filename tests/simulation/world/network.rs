@@ -149,7 +149,7 @@ impl Network {
                 ends,
                 hello,
                 level: Level::FIRST,
-                liveness: Liveness::default(),
+                liveness: Liveness::new(&hello),
                 dead: None,
             },
         );
