@@ -47,6 +47,8 @@ struct RenamedEntries {
 
 /// Maximum number of files whose replica count is cached without a delegation.
 const REPLICAS_KNOWN_MAX: usize = 4096;
+/// Maximum number of directories whose last known entry is remembered.
+const DIRECTORY_HINTS_MAX: usize = 1024;
 
 /// The session's delegations, the metadata cached under them, and its own changes in flight.
 #[derive(Default)]
@@ -69,6 +71,9 @@ pub(crate) struct MetadataCache {
     /// Replica counts that files inherited from their directory. A file's count never changes, so
     /// caching it needs no delegation.
     replicas: Lru<InodeId, Replicas>,
+    /// The parent and name under which a directory was last seen. Any remote change in a directory
+    /// recalls its delegation, but its entry stays cached in the parent, and this finds it there.
+    directory_hints: Lru<InodeId, (InodeId, Name)>,
 }
 
 impl MetadataCache {
@@ -105,7 +110,7 @@ impl MetadataCache {
             Query::Lookup { parent, name } => match self.entry(now, *parent, name) {
                 Entry::Present(ino) => {
                     let found = self.attributes(now, ino)?;
-                    self.delegations.store_entry(*parent, name, &found);
+                    self.store_entry(*parent, name, &found);
                     QueryReply::Attributes(found)
                 }
                 Entry::Absent => return Some(Err(Status::NotFound)),
@@ -183,7 +188,30 @@ impl MetadataCache {
     /// The inode's directory entry, if it is certain to be the only one.
     pub(crate) fn only_entry(&self, now: Time, ino: InodeId) -> Option<HashedEntry> {
         let is_valid = self.delegations.has_lease(now) && !self.in_flight.has_uncertain();
-        self.delegations.only_entry(ino).filter(|_| is_valid)
+        let hinted = || {
+            let (parent, name) = self.directory_hints.get(&ino)?;
+            let is_confirmed = self.may_use_entries(now, *parent)
+                && !self.in_flight.is_changing_name(*parent, name)
+                && self.peek_entry(*parent, name) == Entry::Present(ino);
+            is_confirmed.then(|| HashedEntry::new(*parent, name))
+        };
+        self.delegations.only_entry(ino).or_else(hinted).filter(|_| is_valid)
+    }
+
+    /// Records where an inode with these current attributes is.
+    pub(crate) fn store_entry(&mut self, parent: InodeId, name: &Name, found: &Attributes) {
+        self.delegations.store_entry(parent, name, found);
+        if found.kind != FileKind::Directory {
+            return;
+        }
+
+        let hint = self.directory_hints.use_or_insert(found.ino, || (parent, name.clone()));
+        if (hint.0, &hint.1) != (parent, name) {
+            *hint = (parent, name.clone());
+        }
+        if self.directory_hints.len() > DIRECTORY_HINTS_MAX {
+            self.directory_hints.pop_oldest();
+        }
     }
 
     fn may_use_entries(&self, now: Time, directory: InodeId) -> bool {
@@ -393,7 +421,7 @@ impl MetadataCache {
                     self.dentries.store(*parent, name, Entry::Present(attributes.ino));
                 }
                 if self.is_granted(grants, attributes.ino, Delegation::READ) {
-                    self.delegations.store_entry(*parent, name, attributes);
+                    self.store_entry(*parent, name, attributes);
                 }
                 self.store_attributes(attributes, grants);
             }
@@ -672,7 +700,7 @@ impl MetadataCache {
         for AffectedEntry { directory, name, usage } in op.footprint().names() {
             let entry = match (usage, replied, moved) {
                 (NameUse::Added, OpReply::Entry { attributes, .. }, _) => {
-                    self.delegations.store_entry(*directory, name, attributes);
+                    self.store_entry(*directory, name, attributes);
                     Entry::Present(attributes.ino)
                 }
                 (NameUse::Removed, ..) => Entry::Absent,

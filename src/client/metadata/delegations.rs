@@ -703,8 +703,7 @@ impl DelegationTable {
         self.held.get(&ino)?.only_entry
     }
 
-    /// Records where an inode with these current attributes is.
-    pub(crate) fn store_entry(&mut self, directory: InodeId, name: &Name, found: &Attributes) {
+    pub(super) fn store_entry(&mut self, directory: InodeId, name: &Name, found: &Attributes) {
         let has_one_entry = found.kind == FileKind::Directory || found.links == 1;
         if let Some(held) = self.held.get_mut(&found.ino)
             && has_one_entry

@@ -401,6 +401,27 @@ fn directory_rename_takes_few_round_trips_and_skips_unrelated_writes() {
 }
 
 #[test]
+fn directory_rename_skips_a_file_whose_directory_another_mount_has_changed() {
+    let mut cluster = Cluster::distant(99);
+    let [client, other] = [(); 2].map(|()| cluster.writeback_client());
+    let [logs, job] = ["logs", "job"].map(|it| cluster.add(other, ROOT, it, NewKind::Directory));
+    cluster.add(other, job, "attempt", NewKind::Directory);
+    cluster.call(other, Call::Flush);
+
+    for text in ["logs", "job"] {
+        cluster.call(client, lookup(ROOT, text));
+    }
+    let unrelated = cluster.add(client, logs, "mine", NewKind::File);
+    cluster.add(other, logs, "theirs", NewKind::File);
+    cluster.write(client, unrelated, 0, &content(1, 50_000));
+
+    let (from_name, to_name, mode) = (name("attempt"), name("task"), RenameMode::Replace);
+    let op = Op::Rename { from_parent: job, from_name, to_parent: job, to_name, mode };
+    cluster.call(client, Call::Op(op));
+    assert_eq!(cluster.leader().namespace().attributes(unrelated).unwrap().size, 0);
+}
+
+#[test]
 fn program_that_keeps_syncing_its_directory_keeps_the_delegation() {
     let mut cluster = Cluster::distant(98);
     let client = cluster.writeback_client();

@@ -202,7 +202,7 @@ impl DataPath {
             attributes.xattrs = xattrs.change(attributes.xattrs, name, Some(acl));
         }
         cache.delegations.store_attributes(&attributes);
-        cache.delegations.store_entry(parent, name, &attributes);
+        cache.store_entry(parent, name, &attributes);
         match file_kind {
             FileKind::Symlink => cache.delegations.store_target(ino, target),
             FileKind::Directory => cache.delegated_dirs.add_empty(ino, parent),
