@@ -92,7 +92,14 @@ impl Calls {
         missing.dedup();
         missing.retain(|ino| !may_change(cluster, *ino));
         let directory = parent_of(*missing.last()?).unwrap_or(first);
-        let may_request = |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino));
+        // A rename right after a recall often publishes a job's result to the mount that watches
+        // for it. Holding the directory then would block that mount if this machine vanished.
+        let is_last_change = |ino| {
+            matches!(op, Op::Rename { .. })
+                && cluster.policy.accounts.has_paid_off(cluster.now(), ino)
+        };
+        let may_request =
+            |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino)) && !is_last_change(ino);
         missing.iter().all(may_request).then_some((directory, missing))
     }
 

@@ -222,10 +222,13 @@ fn waiting_for_a_marker_costs_the_writer_a_few_requests_per_check() {
 /// Otherwise the writer's machine could block the watcher by vanishing after its work is done.
 #[test]
 fn a_writer_does_not_keep_a_watched_directory_after_its_last_change() {
-    for ends_with_rename in [true, false] {
-        let mut cluster = Cluster::new(115, 3);
-        let [writer, watcher] = [(); 2].map(|()| cluster.writeback_client());
-        let parent = cluster.add_inode(writer, create_op(ROOT, "out", NewKind::Directory, true));
+    let mut cluster = Cluster::new(115, 3);
+    let [writer, watcher] = [(); 2].map(|()| cluster.writeback_client());
+
+    // The second rename follows a change through the leader, which suggests that more will come.
+    for (directory, ends_with_rename) in [("a", true), ("b", true), ("c", false)] {
+        let mkdir = create_op(ROOT, directory, NewKind::Directory, true);
+        let parent = cluster.add_inode(writer, mkdir);
         let create = |cluster: &mut Cluster, text: &str| {
             let ino = cluster.add_inode(writer, create_op(parent, text, NewKind::File, true));
             cluster.close(writer, ino);
@@ -244,7 +247,7 @@ fn a_writer_does_not_keep_a_watched_directory_after_its_last_change() {
             assert!(is_held(&cluster), "more files could follow");
             cluster.run.run_for(5 * SECOND);
         }
-        assert!(!is_held(&cluster), "{ends_with_rename}");
+        assert!(!is_held(&cluster), "{directory}");
     }
 }
 
