@@ -253,6 +253,7 @@ impl Cluster {
             seen.for_each(|attributes| self.open_inodes.observe(attributes));
             return Vec::new();
         }
+        let leaders_attributes = attributes_of_layout(completed).copied();
         if let Ok(response) = &mut completed.result {
             for attributes in attributes_in(response) {
                 self.overlay_unflushed(attributes);
@@ -283,6 +284,13 @@ impl Cluster {
         self.follow_scan(completed);
         self.settle_data_request(completed);
         self.layouts.store_commits(completed);
+        // Only the cache may see the overlay, because a read needs the size that belongs to its
+        // extents. The query waited for the file's earlier entries, so the others overlap the read.
+        if let Some((overlaid, original)) = attributes_of_layout(completed).zip(leaders_attributes)
+        {
+            *overlaid = original;
+        }
+
         let (Body::Op(op), Some(mut write_set)) = (&completed.body, completed.write_set.take())
         else {
             return Vec::new();
@@ -408,5 +416,16 @@ impl Cluster {
             is_in_transit || self.policy.directories.waiting.is_empty(),
             "calls are waiting for a delegation, but none is being requested or returned"
         );
+    }
+}
+
+/// The attributes in the reply to a query for extents.
+fn attributes_of_layout(completed: &mut Completed) -> Option<&mut Attributes> {
+    let Ok(Response::QueryReply { answer, .. }) = &mut completed.result else { return None };
+    match answer {
+        QueryReply::Extents { attributes, .. } | QueryReply::Unchanged { attributes } => {
+            Some(attributes)
+        }
+        _ => None,
     }
 }

@@ -20,6 +20,7 @@ pub mod power_loss;
 mod quotas;
 mod recovery;
 mod replicas;
+mod resizes;
 mod revocation;
 mod save_pins;
 mod shedding;

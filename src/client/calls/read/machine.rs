@@ -430,13 +430,17 @@ impl Read {
 
     /// Returns whether the read must restart because some of the dirty data that it captured at its
     /// start has since been committed. A newer write may then have gone straight to the cluster,
-    /// and overlaying the captured data on the fetched data could hide part of that write.
+    /// and overlaying the captured data on the fetched data could hide part of that write. A
+    /// truncation may also have removed the hole before dirty data that lies beyond the read.
     ///
     /// On a restart, captures the dirty data again, and the caller must reload the layout. Returns
     /// false after `RESTARTS_MAX` restarts.
     pub(crate) fn restart_if_committed(&mut self, dirty: &DirtyFiles) -> bool {
         let ino = self.map.ino;
-        if self.dirty.segments.is_empty()
+        let size = self.map.attributes.map_or(0, |attributes| attributes.size);
+        let adds_hole = size < self.dirty.end.min(self.map.range.end());
+        let uses_dirty_data = adds_hole || !self.dirty.segments.is_empty();
+        if !uses_dirty_data
             || self.dirty.last_commit == dirty.last_commit(ino)
             || self.restarts >= RESTARTS_MAX
         {
