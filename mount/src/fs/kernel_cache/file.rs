@@ -139,6 +139,13 @@ impl File {
         self.is_resized || self.is_oversized || self.size > self.kernel_size
     }
 
+    /// Whether the kernel's size may be too small. It is not if a refresh has raised it, and only
+    /// the visit to lower it was refused.
+    pub fn must_extend(&self) -> bool {
+        let is_unknown = self.is_oversized && !self.has_set_size;
+        self.is_resized || is_unknown || self.size > self.kernel_size
+    }
+
     pub fn observe(&mut self, now: Time, clock: Token, attributes: &Attributes, source: Source) {
         let Attributes { data_version: version, size, .. } = *attributes;
         self.is_under_quota = attributes.quota().is_some();

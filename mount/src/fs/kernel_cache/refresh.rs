@@ -69,9 +69,9 @@ pub(super) struct Refresh {
     writes: Vec<Token>,
     /// The truncation that waits until the size is set, which would otherwise undo it.
     pub truncation: Option<Token>,
-    /// The size to give the kernel, and whether it may have another.
+    /// The size to give the kernel, and whether it may have a smaller one.
     size: u64,
-    is_resized: bool,
+    must_extend: bool,
     /// The size when the last request joined. This mount's writes may have raised it beyond `size`.
     joined_size: u64,
     /// The requests that wait for this refresh.
@@ -189,7 +189,7 @@ impl Refresh {
         }
         self.arrival = None;
         self.step = match self.step {
-            Step::DropStale if self.is_resized => Step::Extend,
+            Step::DropStale if self.must_extend => Step::Extend,
             Step::Extend => {
                 file.on_size_reached(self.size);
                 Step::DropLast
@@ -250,7 +250,7 @@ impl Refresh {
         self.postponed_until = None;
         self.sent = Some(notifications.send(match self.step {
             Step::DropStale => {
-                self.is_resized = file.has_other_size();
+                self.must_extend = file.must_extend();
                 Notification::drop_pages(ino, file.take_stale())
             }
             Step::Extend => Notification::Extend { ino, size },

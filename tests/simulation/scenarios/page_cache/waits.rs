@@ -151,7 +151,8 @@ fn load_under_lock(run: &mut Run, mount: Pid, mapping: Mapping) -> Job<Vec<u8>> 
 #[test]
 fn waiting_calls_delay_no_bystander() {
     use Waiter::*;
-    for_seeds(35, |seed, linux, _| {
+    // Every waiter meets every kernel and every change of size.
+    for_seeds(7 * 5 * 3, |seed, linux, _| {
         let waiter = [Fault, Read, DirectRead, Write, Seek, Lock, Lookup][seed as usize % 7];
         // The oldest kernel's writes lock pages that may be mapped and dirty, and its connection
         // has room for only 64 transfers.
