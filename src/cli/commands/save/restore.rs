@@ -293,9 +293,7 @@ fn restore(
     let mut built = extractor.build_images(snapshots.entries);
     if built.is_ok() && has_images {
         // The live tree may need the memory of the directories that the images were built in.
-        // Other programs create files meanwhile, which matters only if inodes are scarce.
-        let spare_inodes = space.inodes_available.saturating_sub(inodes);
-        built = wait_for_release(store, space.inodes + image_inodes + spare_inodes / 2);
+        built = wait_for_release(store, space.inodes + image_inodes);
     }
     let staged = built.and_then(|()| match destination {
         // Missing ancestors are staged too, so that they are never visible with looser permissions
