@@ -23,6 +23,7 @@ use super::in_flight::{InFlight, InFlightRequests};
 use super::notifications::{Notification, Notifications, Visit};
 use super::page_use::PageUse;
 use super::refresh::{Refresh, Refreshed};
+use super::rereads::Rereads;
 use super::span::Span;
 use crate::fs::requests::{ContentCache, Handle, OpenMode, Reply, Token};
 
@@ -55,8 +56,7 @@ struct OpenFile {
     cached_write: Option<(Token, Span)>,
     /// The direct write that waits for a refresh.
     held_write: Option<Token>,
-    /// The pages read since the last cached write, and the reader if there was only one.
-    recent_reads: Option<(Span, Option<u32>)>,
+    rereads: Rereads,
     /// When to drop pages that a mapping must not keep.
     check_at: Option<Time>,
     /// When the last completed drain began; see [`super::drains`].
@@ -214,11 +214,12 @@ impl Files {
 
     pub fn on_opened(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
         self.on_closed(handle);
-        self.files.entry(ino).or_default();
+        let cached = self.files.entry(ino).or_default().pages();
         let is_cached = how != ContentCache::Bypass;
         let is_direct_writer = mode.write && !is_cached;
         let is_mappable = mode.read && mode.write;
-        let open = self.open.entry(ino).or_default();
+        let new = || OpenFile { rereads: Rereads::new(cached), ..OpenFile::default() };
+        let open = self.open.entry(ino).or_insert_with(new);
         if open.direct_writers > 0 && (is_cached || is_mappable) {
             // A write that did not wait for a refresh may have yet to raise the size.
             self.files.entry(ino).and_modify(|file| file.mark_resized());
@@ -293,14 +294,13 @@ impl Files {
                 file.on_fill(token, span);
                 open.has_read_pages = true;
                 open.page_use.on_read(span.end - span.first);
-                let (pages, reader) = open.recent_reads.get_or_insert((span, Some(thread)));
-                pages.add(span);
-                reader.take_if(|reader| *reader != thread || thread == 0);
+                open.rereads.on_read(span, thread);
             }
             InFlight::Write { offset, end, paged: true, mapped: false, .. } => {
                 let span = Span::of_bytes(offset, end);
                 file.on_fill(token, span);
                 open.cached_write = Some((token, span));
+                open.rereads.on_write(offset, end);
                 open.page_use.on_write();
             }
             InFlight::Write { .. } => open.page_use.on_write(),
@@ -336,15 +336,12 @@ impl Files {
             file.mark_stale(Span::from_byte(actual.min(offset)));
         } else if !paged {
             file.mark_stale(span);
-        } else if let Some((read, reader)) = open.recent_reads.take()
-            && reader != Some(thread)
-        {
-            // The kernel updates and unlocks a page before it sends the write. In between, another
-            // thread may have dropped the page and read the old data.
-            file.mark_stale(span.intersection(read));
-            if !span.overlaps(read) {
+        } else {
+            let reread = open.rereads.on_written(offset, end, thread);
+            if reread.is_empty() {
                 return;
             }
+            file.mark_stale(reread);
 
             let raises_size = end > file.kernel_size() && end == file.size();
             if raises_size && open.mappable_handles > 0 {

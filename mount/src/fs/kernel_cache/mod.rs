@@ -41,6 +41,7 @@ pub(crate) mod notifications;
 mod page_use;
 mod refresh;
 mod replies;
+mod rereads;
 mod snap_dirs;
 mod span;
 mod ttl;

@@ -18,6 +18,11 @@ impl Span {
         Span { first, end }
     }
 
+    /// The pages that lie entirely in the bytes `start..end`.
+    pub fn within_bytes(start: u64, end: u64) -> Span {
+        Span { first: start.div_ceil(PAGE_BYTES), end: end / PAGE_BYTES }
+    }
+
     /// The page that contains `offset`, and all later ones.
     pub fn from_byte(offset: u64) -> Span {
         Span { first: offset / PAGE_BYTES, end: u64::MAX }

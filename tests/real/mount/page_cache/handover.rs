@@ -11,7 +11,7 @@ use std::time::Duration;
 use dfs_proto::random::Random;
 use dfs_test_support::mapping::{MapMode, Mapping, send_from};
 use dfs_test_support::posix::flock;
-use dfs_test_support::{SetOnDrop, require};
+use dfs_test_support::{SetOnDrop, kernel_is_at_least, require};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::contention::{Actor, pause, race, rounds, starve};
@@ -230,21 +230,36 @@ fn mapped_stores_keep_concurrent_writes() {
         let paths = mounts.new_file(&content);
         let file = open(&paths[0], OFlag::O_RDWR).unwrap();
         let writer = open(&paths[mount], flags).unwrap();
+
+        // In these kernels, a writeback can zero the data of a cached, extending write before the
+        // mount receives it; see src/doc/reference/caches.md. So the test must start none
+        // meanwhile, as `stat`, `msync` and `munmap` do. Neither must the mount.
+        let has_kernel_bug = kernel_is_at_least(6, 17) && !kernel_is_at_least(7, 3);
+        let is_exposed = has_kernel_bug && flags == OFlag::O_RDWR;
+        let watched = if is_exposed { &[] } else { &paths[..1] };
+        let turns = Mutex::new(());
+        let take_turn = || is_exposed.then(|| turns.lock().unwrap());
+
         let append = |random: &mut Random| {
             let record = [1 + random.below(255) as u8; 21];
+            let _turn = take_turn();
             writer.write_all_at(&record, content.len() as u64).unwrap();
             content.extend(record);
         };
-        race(random, &paths[..1], vec![Box::new(append)], |random| {
+        race(random, watched, vec![Box::new(append)], |random| {
             let header = Mapping::new(&file, HEADER, MapMode::SharedWrite).unwrap();
             for version in 1..=STORES {
                 assert_eq!(header.load(0, HEADER).unwrap(), [version - 1; HEADER]);
                 header.store(0, &[version; HEADER]).unwrap();
                 if random.chance(1, 4) {
+                    let _turn = take_turn();
                     header.sync().unwrap();
                 }
                 pause(random);
             }
+
+            let _turn = take_turn();
+            drop(header);
         });
         file.sync_all().unwrap();
         content[..HEADER].fill(STORES);

@@ -299,6 +299,7 @@ fn reply_with_a_smaller_size_waits_until_a_visit_has_applied_it() {
 #[test]
 fn held_reply_keeps_the_size_of_a_write_during_the_refresh() {
     let mut harness = Harness::with_page(true);
+    harness.read();
     harness.thread = 2; // The page may have been reread, so the write starts a refresh.
     harness.finish_write(&write(100, WriteKind::At), 100, sized(2, 103));
     harness.expect_reply();
@@ -316,6 +317,7 @@ fn page_of_a_mappable_file_is_dropped_only_after_a_write_has_raised_the_size() {
     let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
     harness.cache_policy(&Request::Open { ino: INO, mode }, Reply::Opened(Handle(2)));
 
+    harness.read();
     harness.thread = 2; // The page may have been reread, so the write starts a refresh.
     harness.finish_write(&write(100, WriteKind::At), 100, sized(2, 103));
     harness.expect_reply();
