@@ -36,7 +36,7 @@ pub struct TcpState {
     pub unanswered: u8,
     /// The bytes that the peer has not acknowledged, whether they were sent or not.
     pub queued_bytes: usize,
-    /// Whether data has arrived within the last [`CHECK_INTERVAL`].
+    /// Whether data has arrived within the last `CHECK_INTERVAL`.
     pub is_receiving: bool,
 }
 
