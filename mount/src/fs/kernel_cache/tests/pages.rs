@@ -216,8 +216,13 @@ fn open_returns_after_the_size_of_an_earlier_direct_write_is_raised() {
 
 #[test]
 fn cached_write_keeps_its_page_unless_it_raced_or_moved() {
-    for (writer, offset, is_stale) in [(1, 100, false), (2, 100, true), (1, 108, true)] {
+    for (writer, is_reread, offset, is_stale) in
+        [(1, true, 100, false), (2, true, 100, true), (2, false, 100, false), (1, false, 108, true)]
+    {
         let mut harness = Harness::with_page(true);
+        if is_reread {
+            harness.read();
+        }
         harness.thread = writer;
         harness.finish_write(&write(100, WriteKind::Append), offset, sized(2, offset + 3));
         harness.expect_reply();
