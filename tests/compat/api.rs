@@ -20,3 +20,4 @@ include!("api/3f3e6825.rs.in");
 include!("api/ea2a40b2.rs.in");
 include!("api/15c766d9.rs.in");
 include!("api/a4465e5f.rs.in");
+include!("api/82854c7c.rs.in");
