@@ -2,7 +2,7 @@
 //!
 //! This goes by the release number, because FUSE reveals its features only to a mount.
 
-use std::ops::Range;
+use std::ops::RangeFrom;
 
 /// The major and minor number of a release.
 type Version = (u32, u32);
@@ -19,8 +19,9 @@ const LIMITS: [(Version, &str); 8] = [
     ((6, 16), "changes are slower in directories that several mounts use"),
 ];
 
-/// The releases whose writeback can erase a cached write before the mount has received it.
-const ZEROES_WRITES: Range<Version> = (6, 17)..(7, 3);
+/// The releases whose writeback can erase a cached write before the mount has received it. No
+/// release is known to have a fix.
+const ZEROES_WRITES: RangeFrom<Version> = (6, 17)..;
 
 /// Describes the limits of a release such as `6.1.0-18-amd64`. Returns `None` if it is malformed.
 pub(crate) fn limits(release: &str) -> Option<Vec<String>> {
@@ -30,8 +31,8 @@ pub(crate) fn limits(release: &str) -> Option<Vec<String>> {
     let limits = LIMITS.iter().filter(|(lifted, _)| version < *lifted);
     let limits = limits.map(|((major, minor), limit)| format!("before {major}.{minor}, {limit}"));
     let bug = ZEROES_WRITES.contains(&version).then(|| {
-        "a write that extends a file can be lost while another thread stores into the mapped last \
-         page; extend such files with ftruncate first"
+        "from 6.17 on, a write that extends a file can become zeros after a store into its mapped \
+         last page; use -o nocache, or extend such files with ftruncate first"
             .to_string()
     });
     Some(limits.chain(bug).collect())
@@ -52,10 +53,18 @@ mod tests {
             ("6.12.43+deb12-amd64", Some(1)),
             ("6.16.0", Some(0)),
             ("6.18.44", Some(1)),
-            ("7.3.0", Some(0)),
+            ("7.3.0", Some(1)),
             ("", None),
         ] {
             assert_eq!(limits(release).map(|limits| limits.len()), count, "{release}");
+        }
+    }
+
+    #[test]
+    fn zeroed_writes_have_no_last_release() {
+        for release in ["6.17.0", "7.3.11", "8.0.1"] {
+            let warning = limits(release).unwrap().concat();
+            assert!(warning.contains("zeros") && warning.contains("-o nocache"), "{release}");
         }
     }
 }
