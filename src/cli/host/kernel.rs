@@ -8,7 +8,7 @@ use std::ops::RangeFrom;
 type Version = (u32, u32);
 
 /// Each limit, and the first release without it.
-const LIMITS: [(Version, &str); 8] = [
+const LIMITS: [(Version, &str); 9] = [
     ((4, 18), "dfs is not supported"),
     ((5, 10), "dfs is not tested"),
     ((5, 12), "the Kubernetes volume driver does not work"),
@@ -16,6 +16,7 @@ const LIMITS: [(Version, &str); 8] = [
     ((6, 4), "a change in a shared directory can wait 1 s (fixed in updates of 6.1)"),
     ((6, 6), "shared mappings fail with O_APPEND, O_DIRECT or -o nocache"),
     ((6, 12), "-o idmap is ignored"),
+    ((6, 16), "-o durable needs msync for stores into a mapping after the last close"),
     ((6, 16), "changes are slower in directories that several mounts use"),
 ];
 
@@ -45,12 +46,12 @@ mod tests {
     #[test]
     fn limits_end_with_the_release_that_lifts_them() {
         for (release, count) in [
-            ("3.10.0-1160.el7.x86_64", Some(8)),
-            ("4.18.0-553.el8_10.x86_64", Some(7)),
-            ("5.10.0-32-amd64", Some(6)),
-            ("6.5.13", Some(3)),
-            ("6.6-rc1", Some(2)),
-            ("6.12.43+deb12-amd64", Some(1)),
+            ("3.10.0-1160.el7.x86_64", Some(9)),
+            ("4.18.0-553.el8_10.x86_64", Some(8)),
+            ("5.10.0-32-amd64", Some(7)),
+            ("6.5.13", Some(4)),
+            ("6.6-rc1", Some(3)),
+            ("6.12.43+deb12-amd64", Some(2)),
             ("6.16.0", Some(0)),
             ("6.18.44", Some(1)),
             ("7.3.0", Some(1)),
