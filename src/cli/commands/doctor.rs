@@ -40,6 +40,9 @@ const OPEN_FILES_MIN: u64 = 4096;
 const PATH_CHECKS_MAX: usize = 32;
 
 const KERNEL_RELEASE: &str = "/proc/sys/kernel/osrelease";
+/// The sysctls that give FUSE requests a timeout, in seconds. 0 means none.
+const REQUEST_TIMEOUTS: [&str; 2] =
+    ["fs.fuse.default_request_timeout", "fs.fuse.max_request_timeout"];
 const UPDATEDB: &str = "/etc/updatedb.conf";
 
 /// Runs all checks. Returns the text to print and the number of problems found.
@@ -52,6 +55,9 @@ pub fn run(global: &Global) -> (String, usize) {
         check_open_files(),
         check_memory(),
     ];
+    for name in REQUEST_TIMEOUTS {
+        findings.extend(check_request_timeout(name, &read_sysctl(name)));
+    }
     findings.extend(check_updatedb(&read_lossy(UPDATEDB).unwrap_or_default()));
     findings.extend(fstab::check());
     let probe = |address: Address| {
@@ -228,6 +234,28 @@ fn check_memory() -> Finding {
         format!("a node uses up to {default} MiB of RAM, but only {free} MiB are free"),
         format!("dfs-node --memory {}MiB", free / 2),
     )
+}
+
+/// Returns an empty string if this kernel lacks the sysctl.
+fn read_sysctl(name: &str) -> String {
+    read_lossy(format!("/proc/sys/{}", name.replace('.', "/"))).unwrap_or_default()
+}
+
+/// Warns if the sysctl `name` sets a timeout. Either of [`REQUEST_TIMEOUTS`] does so by itself, for
+/// every later mount, and a mount cannot opt out.
+fn check_request_timeout(name: &str, value: &str) -> Option<Finding> {
+    let seconds: u32 = value.trim().parse().ok()?;
+    if seconds == 0 {
+        return None;
+    }
+
+    Some(note(
+        format!(
+            "{name} is {seconds} s, so Linux aborts a mount if a call waits longer, as for a lock \
+             or in an outage"
+        ),
+        format!("sudo sysctl {name}=0 # also in /etc/sysctl.d; then unmount and mount again"),
+    ))
 }
 
 /// Warns if `updatedb`, the indexer of locate(1), would scan dfs mounts.
@@ -447,6 +475,23 @@ mod tests {
         assert!(text(&found).contains("fuse.dfs-mount /' /etc/updatedb.conf"), "{found:?}");
         assert_eq!(check_updatedb("PRUNEFS=\"fuse.dfs-mount NFS\""), None);
         assert_eq!(check_updatedb(""), None);
+    }
+
+    #[test]
+    fn warns_of_a_request_timeout_without_failing() {
+        for name in REQUEST_TIMEOUTS {
+            let found = check_request_timeout(name, "60\n").unwrap();
+            let shown = text(&found);
+            assert!(!found.is_problem(), "{shown}");
+            assert!(shown.contains(&format!("{name} is 60 s")), "{shown}");
+            assert!(shown.contains(&format!("$ sudo sysctl {name}=0")), "{shown}");
+
+            assert_eq!(check_request_timeout(name, "0\n"), None);
+        }
+
+        let missing = "fs.fuse.no_such_timeout";
+        assert_eq!(check_request_timeout(missing, &read_sysctl(missing)), None);
+        assert_eq!(read_sysctl("kernel.ostype"), "Linux\n");
     }
 
     #[test]
