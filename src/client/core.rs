@@ -730,20 +730,8 @@ impl Core {
     /// list, which tells the leader that the session is not ignoring those recalls. Call this
     /// before anything that may send a renewal.
     fn update_committing_recalls(&mut self) {
-        let requests = &self.cluster.requests;
-        let data = &self.calls.data;
-        // Returning a write delegation can legitimately take long. The whole journal must be
-        // applied first, and it may hold thousands of small files. Every locally granted lock on
-        // the file must be written to the Raft log, at one log entry each. The return also needs a
-        // request number, and operations blocked on another session may be using all of them.
-        let is_committing = |ino| {
-            data.writeback.dirty.is_dirty(ino)
-                || data.locks.has_unpublished(ino)
-                || requests.journal.last_entry().is_some()
-                || requests.session.is_window_full()
-        };
-        let recalls = self.cluster.revocations.committing(requests.session.term, is_committing);
-        self.cluster.requests.committing_recalls = recalls;
+        let Cluster { requests, revocations, .. } = &mut self.cluster;
+        requests.committing_recalls = revocations.committing(requests.session.term);
     }
 
     fn refresh_map_if_needed(&mut self) {

@@ -281,19 +281,17 @@ impl Revocations {
         }
     }
 
-    /// The numbers of the recalls in `term` that are waiting for commits, for which the leader
-    /// should allow more time. Recalls still waiting for the kernel are excluded, because an
-    /// invalidation can hang.
-    pub(crate) fn committing(&self, term: Term, is_dirty: impl Fn(InodeId) -> bool) -> Vec<u64> {
-        let commits = |id: &RevocationId| {
-            self.in_progress.get(id).is_some_and(|revocation| {
-                revocation.returning && revocation.write_returns.iter().any(|ino| is_dirty(*ino))
-            })
+    /// The numbers of the recalls in `term` that have yet to return a write delegation, for which
+    /// the leader should allow more time. They may wait for the kernel, for commits or for a request
+    /// number. The leader limits that time, because any of those can hang.
+    pub(crate) fn committing(&self, term: Term) -> Vec<u64> {
+        let returns_write = |id: &RevocationId| {
+            self.in_progress.get(id).is_some_and(|revocation| !revocation.write_returns.is_empty())
         };
         let all = (term, 0)..=(term, u64::MAX);
-        let running = self.recalls.range(all.clone()).filter(|(_, id)| commits(id));
-        let failed = self.failed.range(all).filter(|(_, ino)| is_dirty(**ino));
-        let recalls = running.map(|(recall, _)| recall).chain(failed.map(|(recall, _)| recall));
+        let running = self.recalls.range(all.clone()).filter(|(_, id)| returns_write(id));
+        let failed = self.failed.range(all).map(|(recall, _)| recall);
+        let recalls = running.map(|(recall, _)| recall).chain(failed);
         recalls.map(|(_, number)| *number).take(limits::CLIENT_RECALLS_MAX).collect()
     }
 
@@ -372,19 +370,15 @@ mod tests {
         revocations.await_open_report(Some(ID), FILE);
         revocations.await_write_return(ID, FILE);
         assert_eq!(revocations.next(ID, false), Next::Wait);
-        assert_eq!(
-            revocations.committing(RECALL.0, |_| true),
-            [0; 0],
-            "a pending invalidation does not count as a commit"
-        );
+        assert_eq!(revocations.committing(RECALL.0), [RECALL.1]);
         assert_eq!(revocations.on_invalidated(InvalidationId(10)), Some(ID));
         revocations.check_invariants();
         assert_eq!(revocations.next(ID, false), Next::ReturnWrite(vec![FILE]));
         assert_eq!(revocations.next(ID, false), Next::Wait, "`ReturnWrite` is issued only once");
-        assert_eq!(revocations.committing(RECALL.0, |_| true), [RECALL.1]);
-        assert_eq!(revocations.committing(RECALL.0, |_| false), [0; 0]);
+        assert_eq!(revocations.committing(RECALL.0), [RECALL.1]);
         assert_eq!(revocations.on_open_reported(FILE), [ID]);
         assert_eq!(revocations.on_write_returned(FILE, false), [ID]);
+        assert_eq!(revocations.committing(RECALL.0), [0; 0]);
         let (term, number) = RECALL;
         assert_eq!(revocations.next(ID, false), Next::Report(Request::Recalled { term, number }));
         revocations.end(ID);

@@ -242,7 +242,7 @@ pub(crate) struct Requests {
     pending: BTreeMap<RequestId, Pending>,
     /// Operations queued because the window of request numbers is full.
     window_queue: VecDeque<RequestId>,
-    /// Recalls that are only waiting for commits. Sent to the leader with each renewal.
+    /// Recalls that have yet to return a write delegation. Sent to the leader with each renewal.
     pub(crate) committing_recalls: Vec<u64>,
     /// Configured nodes whose probes have failed.
     probes_failed: BTreeSet<Address>,

@@ -95,8 +95,8 @@ impl Session {
         self.uploads.first().copied().unwrap_or(self.next_upload)
     }
 
-    /// Builds a renewal request. `committing_recalls` lists this term's recalls that are waiting
-    /// for commits.
+    /// Builds a renewal request. `committing_recalls` lists this term's recalls that have yet to
+    /// return a write delegation.
     pub(crate) fn renewal(&self, committing_recalls: Vec<u64>) -> Request {
         let Session { term, known_updates, .. } = *self;
         let answered_below = self.answered_below();

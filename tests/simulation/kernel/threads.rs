@@ -94,8 +94,8 @@ impl Kernel {
         self.sleep(Duration::from_nanos(delay)).await
     }
 
-    /// Holds a directory's lock, like a call that waits for an unresponsive mount.
-    pub async fn block_directory(&self, ino: InodeId, length: Duration) {
+    /// Holds an inode's lock, like a call that waits for an unresponsive mount or other storage.
+    pub async fn block_inode(&self, ino: InodeId, length: Duration) {
         let _lock = self.lock(ino, Mode::Exclusive).await;
         self.sleep(length).await;
     }

@@ -306,7 +306,7 @@ fn truncation_shows_while_the_root_is_locked() {
     let set = SetAttributes { size: Some(1000), ..SetAttributes::default() };
     run_job(&mut run, writer, async move |kernel| kernel.setattr(ino, set).await);
     Job::start(&mut run, reader, async |kernel| {
-        kernel.block_directory(ROOT, Duration::from_secs(5)).await;
+        kernel.block_inode(ROOT, Duration::from_secs(5)).await;
         Ok(())
     });
     assert_eq!(run_job(&mut run, reader, async move |kernel| kernel.seek_end(file).await), 1000);

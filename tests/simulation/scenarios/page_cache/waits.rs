@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use dfs_client::Call;
 use dfs_proto::level::Level;
+use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
-use dfs_proto::wire::namespace::{LockWait, NewKind, SetAttributes, SetLock, WriteAt};
+use dfs_proto::wire::namespace::{LockWait, NewKind, Query, SetAttributes, SetLock, WriteAt};
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::bystanders::{CACHING_SEED, append};
@@ -211,6 +212,48 @@ fn a_killed_holder_exits_in_an_outage_and_its_lock_follows_the_stores() {
         (0..3).for_each(|node| run.world.unblock(host, node));
         run.call_ok(cut_off, Call::Map);
         assert_eq!(successor.join(&mut run).bytes, b"new");
+        Verdict::Correct
+    });
+}
+
+/// A write from a mapping of other storage holds the inode lock for as long as its page fault takes.
+#[test]
+fn a_mount_keeps_its_locks_while_a_write_is_stalled_in_its_kernel() {
+    for_seeds(10, |seed, linux, _| {
+        let is_hung = seed >= 5 && linux.has_temporary_pages();
+        let stall = if is_hung { 2 * limits::FLUSH_WAIT_MAX } else { Duration::from_secs(30) };
+        let (mut run, [holder, other]) = start(CACHING_SEED + 6 * seed, linux);
+        let ino = create_with(&mut run, holder, "array", &[1; SIZE as usize]);
+        create_with(&mut run, holder, "lock", b"-");
+        let session = run.world.session_of(holder);
+
+        Job::start(&mut run, holder, async move |kernel| {
+            let (file, mapping) = map_array(&kernel).await?;
+            let job = async {
+                // The first writes may be needed to acquire the delegation.
+                for _ in 0..8 {
+                    kernel.write(file, WriteAt::Offset(0), "1".into()).await?;
+                }
+                kernel.load(mapping, 0..PAGE).await?;
+                kernel.block_inode(ino, stall).await;
+                Ok(())
+            };
+            locked(&kernel, open(&kernel, "lock", O_RDONLY).await?, job).await
+        });
+        run.run_for(SECOND);
+        assert_eq!(run.namespace().writer(ino), session);
+
+        let began = run.world.now;
+        run.send(other, Call::Query(Query::Attributes { ino }));
+        run_job(&mut run, other, async |kernel| {
+            locked(&kernel, open(&kernel, "lock", O_RDONLY).await?, async { Ok(()) }).await
+        });
+
+        let waited = Duration::from_nanos(run.world.now - began);
+        let expected = stall.min(limits::FLUSH_WAIT_MAX);
+        assert!(waited.abs_diff(expected) < 3 * limits::SESSION_LEASE, "{waited:?}");
+        run.run_for(2 * SECOND);
+        assert_eq!(run.world.session_of(holder) != session, is_hung);
         Verdict::Correct
     });
 }
