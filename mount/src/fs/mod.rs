@@ -260,7 +260,7 @@ impl Fs {
             }
             if listing.plus && entry.attributes.kind == FileKind::Directory && !entry.dot {
                 let ino = entry.attributes.ino;
-                self.kernel_cache.names.on_listed(ino, listing.directory.ino, entry.name);
+                self.kernel_cache.on_directory_listed(ino, listing.directory.ino, entry.name);
                 self.rename_races.on_listed(ino);
             }
         }

@@ -13,7 +13,7 @@ use super::Kernel;
 use super::attributes::ANY_VERSION;
 use super::connection::user;
 use super::replies::entry;
-use super::state::{Mode, State};
+use super::state::{Mode, RENAME_LOCK, State};
 use super::syscalls::{require_present, retry_stale};
 use super::threads::Guard;
 
@@ -71,6 +71,10 @@ impl Kernel {
         self.check_directory(from_parent).await?;
         self.check_directory(to_parent).await?;
         // lock_rename: lock both directories in a fixed order.
+        let _mount = match from_parent == to_parent {
+            true => None,
+            false => Some(self.lock(RENAME_LOCK, Mode::Shared).await),
+        };
         let _first = self.lock(from_parent.min(to_parent), Mode::Exclusive).await;
         let _second = match from_parent == to_parent {
             true => None,

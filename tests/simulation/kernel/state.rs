@@ -22,6 +22,10 @@ use super::version::Linux;
 /// Unit of the page cache.
 pub const PAGE: u64 = 4096;
 
+/// The key of `s_vfs_rename_mutex` among the inode locks. The model's renames share it, so that it
+/// only keeps dentries from being moved.
+pub const RENAME_LOCK: InodeId = InodeId(u64::MAX);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Shared,
@@ -373,6 +377,32 @@ impl State {
     pub fn dentry(&self, parent: InodeId, name: &[u8]) -> Option<&Dentry> {
         let dentry = self.dentries.get(&(parent, name.to_vec()))?;
         (dentry.epoch == self.epoch && self.now < dentry.valid_until).then_some(dentry)
+    }
+
+    /// `d_splice_alias`: a directory has only one dentry, which moves to where it is found. Returns
+    /// `false` if the locks for that are busy, because `__d_unalias` only tries them.
+    pub fn take_alias(&mut self, parent: InodeId, name: &[u8], found: &Attributes) -> bool {
+        if found.kind != FileKind::Directory {
+            return true;
+        }
+        let Some((old, _)) = self.dentries.iter().find(|((directory, text), dentry)| {
+            dentry.ino == Some(found.ino) && (*directory, &text[..]) != (parent, name)
+        }) else {
+            return true;
+        };
+
+        let has_writer = self.locks.get(&old.0).is_some_and(|lock| {
+            lock.holders.iter().chain(&lock.waiting).any(|(_, mode)| *mode == Mode::Exclusive)
+        });
+        let is_busy = has_writer || self.is_locked(RENAME_LOCK);
+        if old.0 != parent && is_busy {
+            self.trace(format_args!("cannot move the dentry of {}", found.ino));
+            return false;
+        }
+
+        let (old_parent, old_name) = old.clone();
+        self.drop_dentry(old_parent, &old_name);
+        true
     }
 
     /// Inserts or replaces a dentry.

@@ -242,14 +242,19 @@ impl Kernel {
             Ok(found) => {
                 let ino = found.attributes.map(|attributes| attributes.ino);
                 self.count_lookup(&found.attributes);
-                self.state(|state| {
-                    state.instantiate(parent, name, ino, at + found.name_lifetime, epoch)
+                let is_linked = self.state(|state| {
+                    found.attributes.is_none_or(|it| state.take_alias(parent, name, &it))
                 });
+                if is_linked {
+                    self.state(|state| {
+                        state.instantiate(parent, name, ino, at + found.name_lifetime, epoch)
+                    });
+                }
                 if let Some(attributes) = found.attributes {
                     self.update_attributes(attributes, found.attributes_lifetime, version_before)
                         .await;
                 }
-                Ok(ino)
+                if is_linked { Ok(ino) } else { Err(Status::Stale) }
             }
             Err(Status::NotFound) => Ok(None),
             Err(status) => Err(status),
@@ -390,8 +395,11 @@ impl Kernel {
                 let name = Name::new(listed.name.clone()).expect("a valid name");
                 self.count_lookup(&found.attributes);
                 self.state(|state| {
-                    // fuse_direntplus_link uses the current epoch, not the one at the time of the
-                    // request.
+                    // fuse_direntplus_link ignores this failure.
+                    if !state.take_alias(ino, &listed.name, &actual) {
+                        return;
+                    }
+                    // It uses the current epoch, not the one at the time of the request.
                     let epoch = state.epoch;
                     state.instantiate(
                         ino,

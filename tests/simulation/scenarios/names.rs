@@ -269,3 +269,67 @@ fn unchanged_dentries_stay_hashed() {
         });
     });
 }
+
+/// A listing cannot move a directory's old dentry while the mount renames anything else.
+#[test]
+fn published_directories_are_found_after_a_listing() {
+    const RESULTS: usize = 12;
+    for_sites(|mut site| {
+        let results = Rc::new(RefCell::new(Vec::new()));
+        let (roles, is_done) = (Cell::new(0), Cell::new(false));
+        let (seen, published) = (Cell::new(0), Cell::new(0));
+        site.run(4, async move |process| {
+            let path = |directory, number: usize| Path(directory, name(&number.to_string()));
+            let parent = async |directory| process.parent(&path(directory, 0)).await;
+            let wait_for = async |condition: &dyn Fn() -> bool| {
+                while !condition() {
+                    process.kernel.sleep(Duration::from_micros(100)).await;
+                }
+            };
+
+            match roles.replace(roles.get() + 1) {
+                // The publisher.
+                0 => {
+                    for number in 0..RESULTS {
+                        let (old, new) = (path("a", number), path("b", number));
+                        let ino =
+                            process.kernel.make(parent("a").await, &old.1, NewKind::Directory);
+                        let ino = ino.await;
+                        results.borrow_mut().push(ino);
+                        wait_for(&|| seen.get() > number).await;
+                        process.rename(&old, &new).await.expect("a rename");
+                        published.set(number + 1);
+                    }
+                }
+                // The monitor, on the other mount.
+                1 => {
+                    for number in 0..RESULTS {
+                        wait_for(&|| results.borrow().len() > number).await;
+                        process.kernel.list(parent("a").await).await.expect("a listing");
+                        seen.set(number + 1);
+                        wait_for(&|| published.get() > number).await;
+
+                        process.kernel.list(parent("b").await).await.expect("a listing");
+                        let found = process.find(&path("b", number)).await;
+                        assert_eq!(found, Some(results.borrow()[number]));
+                    }
+                    is_done.set(true);
+                }
+                2 => {}
+                // An unrelated program beside the monitor.
+                _ => {
+                    let kernel = &process.kernel;
+                    let mut from = parent("c").await;
+                    let mut to = kernel.make(from, &name("other"), NewKind::Directory).await;
+                    let moved = name("moved");
+                    kernel.make(from, &moved, NewKind::Directory).await;
+                    while !is_done.get() {
+                        let renamed = kernel.rename(from, &moved, to, &moved, RenameMode::Replace);
+                        renamed.await.expect("a rename");
+                        std::mem::swap(&mut from, &mut to);
+                    }
+                }
+            }
+        });
+    });
+}

@@ -117,6 +117,11 @@ impl KernelCache {
         self.names.drop_alias(ino, parent, &mut self.notifications)
     }
 
+    /// Records a directory that the kernel took from a READDIRPLUS reply.
+    pub(crate) fn on_directory_listed(&mut self, ino: InodeId, parent: InodeId, name: &[u8]) {
+        self.names.on_listed(ino, parent, name, &mut self.notifications);
+    }
+
     /// Sends the dentry removals that are due, and then a marker. Returns the marker's ID.
     pub(crate) fn mark_removals(&mut self, now: Time, directory: InodeId) -> u64 {
         self.names.mark_removals(now, directory, &mut self.notifications)

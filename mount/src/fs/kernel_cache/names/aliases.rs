@@ -50,13 +50,30 @@ impl Aliases {
         new_parent: InodeId,
         out: &mut Notifications,
     ) -> Option<InodeId> {
+        self.begin_drop(ino, new_parent, out);
+        self.dropping.values().find(|it| it.ino == ino).map(|it| it.old_parent)
+    }
+
+    /// Records a directory in a READDIRPLUS reply. Linux does not tell whether it could move the
+    /// old dentry, so that is dropped in any case, which does nothing if it has moved.
+    pub fn on_listed(
+        &mut self,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+        out: &mut Notifications,
+    ) {
+        self.begin_drop(ino, parent, out);
+        self.place(ino, parent, name);
+    }
+
+    fn begin_drop(&mut self, ino: InodeId, new_parent: InodeId, out: &mut Notifications) {
         if self.places.get(&ino).is_some_and(|(parent, _)| *parent != new_parent)
             && let Some((parent, name)) = self.forget(ino)
         {
             let drop = Notification::Invalidate(KernelInvalidation::Entry { parent, name });
             self.dropping.insert(out.send(drop), Move { ino, old_parent: parent, new_parent });
         }
-        self.dropping.values().find(|it| it.ino == ino).map(|it| it.old_parent)
     }
 
     /// The old parent of a directory that has moved here, while its dentry is being dropped.

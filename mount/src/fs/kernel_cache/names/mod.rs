@@ -340,9 +340,15 @@ impl Names {
         self.sees_permission_checks && !self.is_retired
     }
 
-    /// Records a directory that the kernel took from a READDIRPLUS reply.
-    pub fn on_listed(&mut self, ino: InodeId, parent: InodeId, name: &[u8]) {
-        self.aliases.place(ino, parent, name);
+    /// See [`Aliases::on_listed`].
+    pub(super) fn on_listed(
+        &mut self,
+        ino: InodeId,
+        parent: InodeId,
+        name: &[u8],
+        out: &mut Notifications,
+    ) {
+        self.aliases.on_listed(ino, parent, name, out);
     }
 
     /// See [`Aliases::drop_old`].
