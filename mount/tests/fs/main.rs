@@ -128,12 +128,16 @@ impl World {
     /// Simulates an eviction by ending the session from another connection, so that the mount only
     /// finds out later.
     fn end_session(&mut self) {
+        self.end_session_of(0);
+    }
+
+    fn end_session_of(&mut self, mount: usize) {
         // A link ID that no mount uses.
         let link = LinkId(LinkId::INCOMING | 1 << 62);
         let peer = Hello {
             cluster: self.identity.unwrap().cluster,
             kind: ProcessKind::Client,
-            sender: self.mounts[0].session().0,
+            sender: self.mounts[mount].session().0,
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),

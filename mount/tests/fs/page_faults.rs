@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::Config;
+use dfs_client::{Config, Event};
 use dfs_mount::fs::requests::{
     Context, Handle, KernelInvalidation, OpenMode, Reply, Request, WriteKind,
 };
@@ -153,33 +153,86 @@ impl Kernel {
     }
 }
 
-#[test]
-fn faults_show_writes_in_order() {
-    for seed in dfs_test_support::seeds(0..100) {
-        let (mut kernel, mut random) = (Kernel::new(seed), Random::new(seed));
+impl Kernel {
+    /// Takes random steps until the last write, or until `stops` holds.
+    fn run(&mut self, seed: u64, stops: impl Fn(&Kernel) -> bool) {
+        let mut random = Random::new(seed);
         let mut number = PAGES;
-        let mut write = kernel.write(number);
-        while number < WRITES {
+        let mut write = self.write(number);
+        while number < WRITES && !stops(self) {
             match random.below(8) {
-                0 => kernel.fault(random.below(PAGES)),
-                1 => _ = kernel.invalidate(random.below(4) as usize),
+                0 => self.fault(random.below(PAGES)),
+                1 => _ = self.invalidate(random.below(4) as usize),
                 2 if random.below(8) == 0 => {
-                    let running = kernel.world.running_invalidations.as_ref().unwrap().len();
-                    let is_busy = kernel.world.deliver()
-                        || (0..running).any(|index| kernel.invalidate(index));
-                    kernel.check(seed);
-                    if !is_busy && !kernel.world.replies.contains_key(&write) {
-                        kernel.world.advance(kernel.world.now + FAULT_TIME_MAX, "a deadline");
+                    let is_busy = self.step();
+                    self.check(seed);
+                    if !is_busy && !self.world.replies.contains_key(&write) {
+                        self.world.advance(self.world.now + FAULT_TIME_MAX, "a deadline");
                     }
                 }
-                _ => _ = kernel.world.deliver(),
+                _ => _ = self.world.deliver(),
             }
-            kernel.check(seed);
-            if let Some(reply) = kernel.world.replies.remove(&write) {
+            self.check(seed);
+            if let Some(reply) = self.world.replies.remove(&write) {
                 assert_eq!(reply, Reply::Written(8));
                 number += 1;
-                write = kernel.write(number);
+                write = self.write(number);
             }
         }
     }
+
+    /// Delivers the messages, or else completes an invalidation. Returns whether there were any.
+    fn step(&mut self) -> bool {
+        let running = self.world.running_invalidations.as_ref().unwrap().len();
+        self.world.deliver() || (0..running).any(|index| self.invalidate(index))
+    }
+
+    fn has_faults(&self) -> bool {
+        self.pages.values().any(|page| matches!(page, Page::Locked { .. }))
+    }
+
+    /// Whether the mount is dropping only some pages of a file, because others are locked.
+    fn is_dropping_parts(&self) -> bool {
+        let mut running = self.world.running_invalidations.iter().flatten();
+        running
+            .any(|(_, it)| matches!(it, KernelInvalidation::Pages { end, .. } if *end < u64::MAX))
+    }
+}
+
+#[test]
+fn faults_show_writes_in_order() {
+    for seed in dfs_test_support::seeds(0..100) {
+        Kernel::new(seed).run(seed, |_| false);
+    }
+}
+
+#[test]
+fn faults_end_when_the_session_is_lost() {
+    let mut interrupted = 0;
+    for seed in dfs_test_support::seeds(0..100) {
+        let mut kernel = Kernel::new(seed);
+        kernel.run(seed, Kernel::is_dropping_parts);
+        if !kernel.is_dropping_parts() {
+            continue;
+        }
+        interrupted += 1;
+
+        // The invalidations are slow, so the mount learns of the loss first.
+        let world = &mut kernel.world;
+        world.end_session_of(READER);
+        world.run_until("the loss", |world| world.events.contains(&Event::SessionLost));
+
+        let end = kernel.world.now + 10 * FAULT_TIME_MAX;
+        while kernel.has_faults() {
+            let Kernel { pages, world, .. } = &mut kernel;
+            let count = pages.len();
+            pages.retain(|_, page| {
+                !matches!(page, Page::Locked { token, .. } if world.replies.contains_key(token))
+            });
+            if pages.len() == count && !kernel.step() {
+                kernel.world.advance(end, format!("the page faults of seed {seed}"));
+            }
+        }
+    }
+    assert!(interrupted > 0);
 }

@@ -51,6 +51,8 @@ struct SentInvalidation {
 /// A delegation recall, or a writeback initiated by the mount.
 #[derive(Debug)]
 struct Recall {
+    /// Whether the mount has initiated it. It then outlives the session.
+    is_own: bool,
     /// Number of outstanding invalidations.
     remaining: usize,
     awaits_names: bool,
@@ -112,8 +114,15 @@ impl Invalidations {
         }
         let countdown = Countdown::new(now, writeback_timeout.unwrap_or(limits::RECALL_WAIT_MAX));
         let (remaining, deadline) = (inodes.len(), countdown.next_check());
-        let recall =
-            Recall { remaining, awaits_names, fell_back: false, countdown, deadline, inodes };
+        let recall = Recall {
+            is_own: false,
+            remaining,
+            awaits_names,
+            fell_back: false,
+            countdown,
+            deadline,
+            inodes,
+        };
         self.recalls.insert(id, recall);
         self.deadlines.insert((deadline, id));
         if drops_pages {
@@ -141,6 +150,7 @@ impl Invalidations {
         let deadline = countdown.next_check();
         let remaining = parts.len();
         let recall = Recall {
+            is_own: true,
             remaining,
             awaits_names: false,
             fell_back: false,
@@ -243,14 +253,16 @@ impl Invalidations {
         deadline.min(retry)
     }
 
-    /// Discards all recalls after the session was lost.
+    /// Discards the recalls of a lost session. Drops continue, because page faults wait for them.
     pub fn discard_recalls(&mut self) {
-        self.recalls.clear();
-        self.deadlines.clear();
+        self.recalls.retain(|_, recall| recall.is_own);
+        self.deadlines.retain(|(_, id)| self.recalls.contains_key(id));
+
         // The next session reuses recall IDs, starting at 1.
         for sent in self.invalidations.values_mut() {
-            sent.waiters.clear();
-            sent.resend.iter_mut().for_each(Vec::clear);
+            for waiters in sent.resend.iter_mut().chain([&mut sent.waiters]) {
+                waiters.retain(|waiter| self.recalls.contains_key(&waiter.id));
+            }
         }
     }
 
