@@ -34,6 +34,7 @@ impl Fs {
             level: core.map().map(|map| map.level.0),
             has_lease: has_lease(core, now),
             queues_writebacks: kernel.queues_writebacks(),
+            is_durable: self.environment.is_durable,
             file: &|ino| file_facts(core, kernel, now, ino),
             is_direct_write: &|request| kernel.bypasses_pages(request),
             misses_dirty_pages: &|ino, bytes| {

@@ -1,7 +1,7 @@
 //! A worker's machine can vanish at any moment, so its mount must not keep finished work to itself.
 //!
 //! 1. When the rename of a directory returns, the cluster has it, and everything below it.
-//! 2. With `durable`, the same holds for every close and every change of a name.
+//! 2. With `durable`, the same holds for every close, `munmap` and change of a name.
 //! 3. Two seconds after a directory's fsync, the mount blocks nobody beyond its lease. It never
 //!    blocks the way to another machine's directory.
 
@@ -18,6 +18,7 @@ use dfs_proto::wire::namespace::{LockWait, NewKind, Op, Query, RenameMode, Write
 
 use super::patience::{flock, quiet_plan, stat};
 use crate::calls::{create, name, read, rename, write};
+use crate::kernel::Linux;
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
 use crate::with_seeds;
@@ -262,6 +263,32 @@ fn durable_mount_keeps_nothing_to_itself() {
         // Linux releases a file only after `close` has returned.
         scene.run.run_for(100 * MILLISECOND);
         scene.vanish_before(scene.lookups_below(scene.top));
+    });
+}
+
+#[test]
+fn durable_mount_commits_stores_after_the_last_close() {
+    const SIZE: usize = 40_000;
+    with_seeds(4, |seed| {
+        let mut scene = Scene::new(seed, true);
+        scene.run.world.mount(scene.worker).set_linux(Linux::V6_18);
+        let ino = scene.make((scene.top, name("output")), NewKind::File);
+        scene.run.program(scene.worker, async move |kernel| {
+            let file = kernel.open(ino, libc::O_RDWR).await.unwrap();
+            // The first writes may be needed to acquire the delegation.
+            for _ in 0..4 {
+                kernel.write(file, WriteAt::Offset(0), vec![1; SIZE].into()).await.unwrap();
+            }
+            let mapping = kernel.map(file).await.unwrap();
+            kernel.flush(file).await.unwrap();
+
+            kernel.store(mapping, 0, &[2; SIZE]).await.unwrap();
+            kernel.unmap(mapping).await;
+        });
+
+        scene.run.world.kill(scene.worker, Death::PowerLoss);
+        scene.run.run_for(100 * SECOND);
+        assert!(read(&mut scene.run, scene.other, ino) == vec![2; SIZE]);
     });
 }
 

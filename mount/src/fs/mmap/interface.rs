@@ -23,6 +23,8 @@ pub(crate) struct Facts<'a> {
     /// Whether the kernel takes a page for clean as soon as it has queued a copy. `munmap` then
     /// does not wait for the mount. That is so before Linux 6.16.
     pub queues_writebacks: bool,
+    /// Whether the mount has the option `durable`.
+    pub is_durable: bool,
     pub file: &'a dyn Fn(InodeId) -> FileFacts,
     /// Whether the request is a write that bypasses the page cache.
     pub is_direct_write: &'a dyn Fn(&Request) -> bool,

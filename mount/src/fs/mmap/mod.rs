@@ -248,7 +248,7 @@ impl Mappings {
         handles: impl Iterator<Item = (Handle, InodeId, OpenMode)>,
         twins: &[u8],
     ) {
-        handles.for_each(|(handle, ino, mode)| self.twins.open(handle, Some(ino), mode));
+        handles.for_each(|(handle, ino, mode)| self.twins.inherit_handle(handle, ino, mode));
         self.twins.inherit(twins);
     }
 }

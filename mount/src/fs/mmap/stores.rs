@@ -57,12 +57,14 @@ impl Mappings {
         }
 
         let parts = self.twins.changed_pages(ino, offset, &bytes);
+        let may_follow_close = self.twins.may_outlive_descriptor(ino);
         let new = QueuedWriteback {
             ino,
             handle,
             bytes: offset..offset + bytes.len() as u64,
-            sync,
-            is_unawaited: facts.queues_writebacks && self.twins.may_outlive_descriptor(ino),
+            // A durable mount commits at each close, but there may be no further one.
+            sync: sync || (facts.is_durable && may_follow_close),
+            is_unawaited: facts.queues_writebacks && may_follow_close,
             changes: parts.clone(),
             parts,
             session: self.sessions_lost,

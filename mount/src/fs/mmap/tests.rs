@@ -42,6 +42,7 @@ impl Scene {
             level: Some(Level::OWN),
             has_lease: true,
             queues_writebacks: false,
+            is_durable: false,
             file: &|_| self.file,
             is_direct_write: &|_| false,
             misses_dirty_pages: &|_, _| false,

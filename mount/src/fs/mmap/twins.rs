@@ -141,6 +141,12 @@ impl Twins {
         self.table.get((ino, offset / PAGE_BYTES as u64)).is_some()
     }
 
+    /// Takes over a handle from the previous process, which may have seen its descriptor closed.
+    pub(super) fn inherit_handle(&mut self, handle: Handle, ino: InodeId, mode: OpenMode) {
+        self.open(handle, Some(ino), mode);
+        self.writable.entry(handle).and_modify(|file| file.is_flushed = true);
+    }
+
     /// Takes over the twins of all pages of the open files from the previous process.
     pub(crate) fn inherit(&mut self, encoded: &[u8]) {
         let files = BTreeSet::from_iter(self.mappable_files());
