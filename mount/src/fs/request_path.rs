@@ -101,6 +101,11 @@ impl Fs {
         {
             dfs_client::internal::on_paged_read(&mut self.core, ino, range);
         }
+        if let Request::Write { handle, .. } = *request
+            && self.kernel_cache.bypasses_pages(request)
+        {
+            self.mappings.on_direct_write(handle);
+        }
         if !self.mappings.involves(request) {
             return;
         }

@@ -52,9 +52,7 @@ impl Mappings {
         let mut state = RequestState { thread, ..RequestState::default() };
         let mut old = None;
         match *request {
-            Request::Write { handle, .. } if (facts.is_direct_write)(request) => {
-                self.twins.on_direct_write(handle)
-            }
+            Request::Write { .. } if (facts.is_direct_write)(request) => {}
             Request::Read { ino, .. } | Request::Write { ino, .. }
                 if self.twins.is_mappable(ino) =>
             {
@@ -74,6 +72,12 @@ impl Mappings {
         self.free_space(freed);
         self.requests.insert(token, state);
         old
+    }
+
+    /// Called for every write that bypasses the page cache, because its file may become mappable
+    /// while it is in flight.
+    pub fn on_direct_write(&mut self, handle: Handle) {
+        self.twins.on_direct_write(handle);
     }
 
     /// Observes a read or cached write of a mappable file.

@@ -47,6 +47,8 @@ struct WritableFile {
     mode: OpenMode,
     /// Whether one of its descriptors has been closed.
     is_flushed: bool,
+    /// Whether a write through it has bypassed the page cache.
+    has_written_directly: bool,
 }
 
 /// Twins that can be discarded once the kernel has dropped their pages.
@@ -182,9 +184,10 @@ impl Twins {
         }
     }
 
-    /// Called for a write that bypasses the page cache, which it may do without `O_DIRECT`.
+    /// Called for a write that bypasses the page cache. The file's new pages get twins from now on,
+    /// and the write waits until the kernel has dropped those without; see `ordering.rs`.
     pub(crate) fn on_direct_write(&mut self, handle: Handle) {
-        self.writable.entry(handle).and_modify(|file| file.mode.direct = true);
+        self.writable.entry(handle).and_modify(|file| file.has_written_directly = true);
     }
 
     /// Called when none of the pages without twins can be stored into any more.
@@ -395,10 +398,10 @@ impl Twins {
         !has_write_delegation(ino) || self.has_mapping_and_direct_writer(ino)
     }
 
-    /// Whether the file may be mapped writable while it is also open for direct writes.
+    /// Whether the file may be mapped writable while another handle writes to it directly.
     fn has_mapping_and_direct_writer(&self, ino: InodeId) -> bool {
         self.is_mappable(ino)
-            && self.files[&ino].iter().any(|handle| self.writable[handle].mode.direct)
+            && self.files[&ino].iter().any(|handle| self.writable[handle].has_written_directly)
     }
 
     pub(crate) fn open(&mut self, handle: Handle, ino: Option<InodeId>, mode: OpenMode) {
@@ -410,7 +413,8 @@ impl Twins {
             self.used.insert(ino);
         }
 
-        self.writable.insert(handle, WritableFile { ino, mode, is_flushed: false });
+        let file = WritableFile { ino, mode, is_flushed: false, has_written_directly: false };
+        self.writable.insert(handle, file);
         self.files.entry(ino).or_default().insert(handle);
     }
 
@@ -591,6 +595,7 @@ mod tests {
             twins.on_reply(change, &Reply::Opened(Handle(token)));
         }
         // The kernel reads the page before the direct write takes effect.
+        twins.on_direct_write(Handle(8));
         read(&mut twins, 0, 4096, vec![0; 4096], true);
         let mut page = vec![0; 4096];
         page[100] = 1;

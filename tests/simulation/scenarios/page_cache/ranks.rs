@@ -13,7 +13,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::namespace::{SetAttributes, WriteAt};
 use dfs_test_support::seeds;
-use libc::{O_DIRECT, O_RDONLY, O_RDWR};
+use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::arrays::check_content;
 use super::jobs::{Job, create_with, open, run_job};
@@ -203,6 +203,45 @@ fn only_an_array_that_several_mounts_may_store_into_loses_pages() {
             let expected = if is_limited { MIB / 2..=MIB } else { 4 * MIB..=4 * MIB };
             assert!(expected.contains(&cached), "{linux:?}, {flags}, {users} users: {cached}");
         }
+    }
+}
+
+/// LMDB keeps such a descriptor, even in programs that only read.
+#[test]
+fn a_write_only_descriptor_costs_no_pages_until_it_is_used() {
+    for linux in Linux::ALL {
+        let (mut run, [mount, other], ino) = start_with_large_array(linux);
+        let (file, mapping, writer) = run_job(&mut run, mount, async |kernel| {
+            let (file, mapping) = map_array(&kernel).await?;
+            let writer = open(&kernel, "array", O_WRONLY).await?;
+            // The first pass loses some pages before the write delegation arrives.
+            for _ in 0..2 {
+                kernel.read(file, 0..4 * MIB).await?;
+            }
+            Ok((file, mapping, writer))
+        });
+        run.run_for(30 * SECOND);
+        assert_eq!(run.world.mount(mount).kernel().cached_bytes(ino), 4 * MIB, "{linux:?}");
+
+        // Stores into the same pages, which have no twins yet, must not undo its writes.
+        let mut expected = Random::new(1).bytes(4 * MIB as usize);
+        let pages = || (0..20).map(|page| page * PAGE);
+        pages().for_each(|at| expected[at as usize..][..2].copy_from_slice(b"sw"));
+        let stores = Job::start(&mut run, mount, async move |kernel| {
+            for at in pages().cycle().take(200) {
+                kernel.store(mapping, at, b"s").await?;
+                kernel.sleep(Duration::from_micros(20)).await;
+            }
+            kernel.sync(file).await
+        });
+        run_job(&mut run, mount, async move |kernel| {
+            for at in pages() {
+                kernel.write(writer, WriteAt::Offset(at + 1), "w".into()).await?;
+            }
+            Ok(())
+        });
+        stores.join(&mut run);
+        check_content(&mut run, other, &expected);
     }
 }
 
