@@ -231,11 +231,10 @@ fn mapped_stores_keep_concurrent_writes() {
         let file = open(&paths[0], OFlag::O_RDWR).unwrap();
         let writer = open(&paths[mount], flags).unwrap();
 
-        // In these kernels, a writeback can zero the data of a cached, extending write before the
+        // From Linux 6.17, a writeback can zero the data of a cached, extending write before the
         // mount receives it; see src/doc/reference/caches.md. So the test must start none
         // meanwhile, as `stat`, `msync` and `munmap` do. Neither must the mount.
-        let has_kernel_bug = kernel_is_at_least(6, 17) && !kernel_is_at_least(7, 3);
-        let is_exposed = has_kernel_bug && flags == OFlag::O_RDWR;
+        let is_exposed = kernel_is_at_least(6, 17) && flags == OFlag::O_RDWR;
         let watched = if is_exposed { &[] } else { &paths[..1] };
         let turns = Mutex::new(());
         let take_turn = || is_exposed.then(|| turns.lock().unwrap());
