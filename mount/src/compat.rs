@@ -142,7 +142,7 @@ impl translate::Translator {
         others: &std::collections::BTreeSet<dfs_proto::types::InodeId>,
         is_writable: impl Fn(crate::fs::requests::Handle) -> bool,
     ) {
-        self.on_inodes_lost(files, others, &Default::default(), is_writable);
+        self.on_inodes_lost(files, others, is_writable);
     }
 
     /// Makes the next fsync of each directory fail.

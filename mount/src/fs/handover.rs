@@ -11,15 +11,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::internal::{
-    are_open_files_reported, is_creation_unflushed, is_unflushed, new_changes, report_open_files,
-};
+use dfs_client::internal::{are_open_files_reported, is_unflushed, new_changes, report_open_files};
 use dfs_proto::link::LinkAction;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 
-use super::ledger::{Entry, Key, Ledger, Link, OpenHandle, Record};
+use super::ledger::{Key, Ledger, Link, OpenHandle, Record};
 use super::mmap::Mappings;
 use super::recorder::Recorder;
 use super::requests::{Handle, OpenMode};
@@ -59,26 +57,15 @@ impl Fs {
         twins: &[u8],
     ) -> usize {
         let mut handles = Vec::new();
-        let mut writers = Vec::new();
-        let (mut unflushed, mut established) = (BTreeSet::new(), BTreeSet::new());
+        let mut unflushed = BTreeSet::new();
         for record in ledger.records() {
             self.translator.losses.errors.inherit(record);
             match record {
                 Record::Handle(open) => handles.push(open),
-                Record::Unflushed { ino, job, is_established } => {
-                    unflushed.insert(ino);
-                    writers.push((ino, job));
-                    if is_established {
-                        established.insert(ino);
-                    }
-                }
-                Record::Damage(link) => self.translator.losses.publication.damage.inherit(link),
+                Record::Unflushed(ino) => _ = unflushed.insert(ino),
                 Record::Link(link) => self.translator.losses.parents.insert(link),
                 _ => {}
             }
-        }
-        for (ino, job) in writers {
-            self.translator.losses.parents.set_writer(ino, job);
         }
 
         Self::log_losses(&unflushed);
@@ -90,7 +77,7 @@ impl Fs {
                 self.readers.add(open.ino, open.handle);
             }
         }
-        self.translator.on_inodes_lost(&unflushed, &unflushed, &established, |handle| {
+        self.translator.on_inodes_lost(&unflushed, &unflushed, |handle| {
             self.mappings.twins().is_open_for_writing(handle)
         });
         self.kernel_cache.inherit(now, &handles);
@@ -126,7 +113,6 @@ impl Fs {
             tracing::error!("changes that were not synced are lost with the old cluster");
             self.translator.losses.errors.mark_all_directories(Status::SessionGone);
         }
-        self.translator.losses.process_group_of = old.translator.losses.process_group_of;
         self.sessions_lost = old.sessions_lost + 1;
         let is_link = |output: &FsOutput| matches!(output, FsOutput::Link(_));
         self.outputs.extend(old.outputs.into_iter().filter(is_link));
@@ -222,7 +208,7 @@ impl Fs {
         self.recorder.iter_mut().for_each(|it| it.sweep_now());
         self.update_ledger(now);
         self.recorder.as_ref().is_some_and(|recorder| {
-            !recorder.ledger.changes().any(|record| matches!(record, Record::Unflushed { .. }))
+            !recorder.ledger.changes().any(|record| matches!(record, Record::Unflushed(_)))
         })
     }
 
@@ -237,10 +223,7 @@ impl Fs {
 
     /// Called after each input.
     pub(super) fn update_ledger(&mut self, now: Time) {
-        let losses = &mut self.translator.losses;
-        while let Some(key) =
-            losses.errors.pop_changed().or_else(|| losses.publication.damage.pop_changed())
-        {
+        while let Some(key) = self.translator.losses.errors.pop_changed() {
             self.recorder.iter_mut().for_each(|recorder| recorder.outdated.push(key));
         }
         let Some(mut recorder) = self.recorder.take() else {
@@ -250,8 +233,7 @@ impl Fs {
 
         let written = touched.drain(..).filter(|ino| self.is_unflushed(*ino));
         for ino in written.chain(new_changes(&self.core, journal_seen).flatten().copied()) {
-            let job = self.translator.losses.parents.writer(ino);
-            let record = Record::Unflushed { ino, job, is_established: self.is_established(ino) };
+            let record = Record::Unflushed(ino);
             if ledger.get(Key::Inode(ino)) != Some(record) {
                 self.record_links(ledger, ino);
                 ledger.insert(record);
@@ -295,15 +277,9 @@ impl Fs {
         let Some(Recorder { ledger, .. }) = self.recorder.as_deref() else { return };
         let changed = self.core.dirty_files().into_iter().chain(self.core.unflushed_inodes());
         for ino in changed.filter(|ino| is_unflushed(&self.core, *ino)) {
-            assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed { .. })), "{ino}");
+            assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(_))), "{ino}");
         }
-        for key in self
-            .translator
-            .losses
-            .errors
-            .keys()
-            .chain(self.translator.losses.publication.damage.keys())
-        {
+        for key in self.translator.losses.errors.keys() {
             assert!(ledger.get(key).is_some(), "{key:?}");
         }
         for record in ledger.records() {
@@ -365,26 +341,16 @@ impl Fs {
         is_unflushed(&self.core, ino) || self.mappings.writebacks().has_detached(ino)
     }
 
-    /// Whether the inode keeps its name if its unflushed changes are lost. Those of a directory are
-    /// to its entries, because its own rename is never left unflushed.
-    pub(super) fn is_established(&self, ino: InodeId) -> bool {
-        !is_creation_unflushed(&self.core, ino) && self.translator.losses.parents.is_directory(ino)
-    }
-
     fn current_record(&self, key: Key, old: Option<Record>) -> Option<Record> {
         match (key, old) {
             (Key::Session(_), _) => old,
-            (Key::Damage { directory, job, name_hash }, _) => {
-                let damage = &self.translator.losses.publication.damage;
-                damage.get(Entry { directory, name_hash }, job).map(Record::Damage)
-            }
             (Key::Handle(handle), _) => self.describe(handle).map(Record::Handle),
             (Key::Link { ino, .. }, _) if !self.needs_links(ino) => None,
             (Key::Link { ino, .. }, _) => {
                 let links = self.translator.losses.parents.links_of(ino);
                 links.map(Record::Link).find(|record| record.key() == key)
             }
-            (Key::Inode(ino), Some(Record::Unflushed { .. })) if self.is_unflushed(ino) => old,
+            (Key::Inode(ino), Some(Record::Unflushed(_))) if self.is_unflushed(ino) => old,
             _ => self.translator.losses.errors.describe(key),
         }
     }

@@ -22,6 +22,10 @@ const RECORD_BYTES: usize = 32;
 /// The scope of a loss that may be anywhere.
 const ANYWHERE: u64 = u64::MAX;
 
+/// The low byte of the kind with which 0.7.0 records each inode on the path to a loss. Bit 8 of
+/// that word is set for a directory.
+const DAMAGE_KIND: u8 = 11;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Session(SessionId),
@@ -29,12 +33,7 @@ pub(crate) enum Key {
     History,
     Loss(u64),
     /// Any mark but [`Mark::Sync`].
-    Directory(Mark),
-    Damage {
-        directory: InodeId,
-        job: Job,
-        name_hash: u64,
-    },
+    Mark(Mark),
     Inode(InodeId),
     Link {
         ino: InodeId,
@@ -55,16 +54,10 @@ pub(crate) enum Record {
         cached_until: Time,
     },
     Handle(OpenHandle),
-    /// The inode may have buffered changes of this job.
-    Unflushed {
-        ino: InodeId,
-        job: Job,
-        /// Whether the cluster is known to have the inode under its current name.
-        is_established: bool,
-    },
+    /// The inode may have buffered changes.
+    Unflushed(InodeId),
     /// Where an inode is that has buffered changes or is open for writing, or a directory above it.
     Link(Link),
-    Damage(DamagedLink),
     Mark(Mark),
     /// A loss in an unknown directory. Up to 0.5.0, `scope` could also be the directory of a quota,
     /// or 0 for none, and an fsync outside that quota could have reported the loss.
@@ -83,8 +76,9 @@ pub(crate) enum Record {
 pub(crate) enum Mark {
     /// Fail the inode's next fsync.
     Sync(InodeId),
-    /// Fail the next create or rename in the directory.
-    NewEntry(InodeId),
+    /// Fail a file's next read-only open, or the next create, link or rename in or of a directory.
+    /// Up to 0.7.0, a file with this mark fails its next rename instead.
+    Use(InodeId),
     /// Ask the cluster what is above the directory, and mark that. Another mount may have moved it.
     Ancestors(InodeId),
 }
@@ -94,7 +88,7 @@ impl Mark {
         match self {
             // `Record::Unflushed` may replace it, because a crash turns that into this mark.
             Mark::Sync(ino) => Key::Inode(ino),
-            Mark::NewEntry(_) | Mark::Ancestors(_) => Key::Directory(self),
+            Mark::Use(_) | Mark::Ancestors(_) => Key::Mark(self),
         }
     }
 }
@@ -120,40 +114,6 @@ pub(crate) struct Link {
     pub ino: InodeId,
     pub entry: Entry,
     pub is_directory: bool,
-}
-
-/// The processes that count as one program with all its steps and retries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Job(pub u32);
-
-impl Job {
-    pub const UNKNOWN: Job = Job(0);
-    /// Process IDs are smaller.
-    const FIRST_USER: u32 = 1 << 22;
-
-    /// A process group, or else all of the user's processes whose groups are hidden.
-    pub fn new(group: Option<u32>, uid: u32) -> Job {
-        Job(group.unwrap_or(Job::FIRST_USER.saturating_add(uid)))
-    }
-}
-
-/// A link on the path to a job's lost changes; see `translate/damage.rs`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DamagedLink {
-    pub ino: InodeId,
-    pub entry: Entry,
-    pub job: Job,
-    pub is_directory: bool,
-    /// Whether the inode's absence counts as a removal: its creation has survived, or a job that
-    /// knows of the loss has seen what is left.
-    pub may_be_removed: bool,
-}
-
-impl DamagedLink {
-    pub fn key(self) -> Key {
-        let Entry { directory, name_hash } = self.entry;
-        Key::Damage { directory, job: self.job, name_hash }
-    }
 }
 
 /// A session token without the alignment of 128 bits, which would enlarge every record.
@@ -202,13 +162,31 @@ impl Ledger {
     /// Parses the file's contents.
     pub fn load(bytes: &[u8]) -> Ledger {
         let mut ledger = Ledger::default();
+        let mut damage = Vec::new();
         for (offset, bytes) in (0..).step_by(RECORD_BYTES).zip(bytes.chunks_exact(RECORD_BYTES)) {
             match Record::decode(bytes) {
                 Some(record) => _ = ledger.records.insert(record.key(), (offset, record)),
+                None if bytes[0] == DAMAGE_KIND => damage.push((offset, words(bytes))),
                 None => ledger.free_offsets.push(offset),
             }
         }
+
+        damage.into_iter().for_each(|(offset, words)| ledger.replace_damage(offset, words));
         ledger
+    }
+
+    /// Overwrites a record of [`DAMAGE_KIND`], which a rollback must not find again. A file gets
+    /// the mark that 0.7.0 did not have; directories keep theirs until they report the loss.
+    fn replace_damage(&mut self, offset: u64, [kind, ino, ..]: [u64; 4]) {
+        let is_known_file = kind >> 8 & 1 == 0 && ino != 0;
+        let mark = Record::Mark(Mark::Use(InodeId(ino)));
+
+        self.free_offsets.push(offset);
+        if is_known_file && self.get(mark.key()).is_none() {
+            self.insert(mark);
+        } else {
+            self.writes.push_back((offset, [0; RECORD_BYTES]));
+        }
     }
 
     pub fn get(&self, key: Key) -> Option<Record> {
@@ -222,7 +200,7 @@ impl Ledger {
     /// The records of buffered changes and their links, in any order.
     pub fn changes(&self) -> impl Iterator<Item = Record> {
         let records = self.records.values().map(|(_, record)| *record);
-        records.filter(|record| matches!(record, Record::Unflushed { .. } | Record::Link(_)))
+        records.filter(|record| matches!(record, Record::Unflushed(_) | Record::Link(_)))
     }
 
     pub fn insert(&mut self, record: Record) {
@@ -251,17 +229,11 @@ impl Ledger {
 impl Record {
     pub const UNPLACED: Record = Record::Loss { scope: ANYWHERE, is_reported_outside: false };
 
-    /// Buffered changes of an unknown program.
-    pub fn unflushed(ino: InodeId) -> Record {
-        Record::Unflushed { ino, job: Job::UNKNOWN, is_established: false }
-    }
-
     pub fn key(&self) -> Key {
         match *self {
             Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),
             Record::Handle(open) => Key::Handle(open.handle),
-            Record::Unflushed { ino, .. } => Key::Inode(ino),
-            Record::Damage(link) => link.key(),
+            Record::Unflushed(ino) => Key::Inode(ino),
             Record::Link(Link { ino, entry, .. }) => Key::Link { ino, directory: entry.directory },
             Record::Mark(mark) => mark.key(),
             Record::History { .. } => Key::History,
@@ -271,15 +243,12 @@ impl Record {
 
     /// Whether a successor that inherits this record has a loss to report for the whole mount.
     pub fn fails_sync_of_root(&self) -> bool {
-        matches!(
-            self,
-            Record::Unflushed { .. } | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT))
-        )
+        matches!(self, Record::Unflushed(_) | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT)))
     }
 
     /// Four little-endian words: the kind, an inode, a handle or scope, and flags. A session has
-    /// its token and time in the last three, and a link its entry in the last two. A damaged link
-    /// has its flags and job above the kind. Readers skip kinds that they do not know.
+    /// its token and time in the last three, and a link its entry in the last two. Readers skip
+    /// kinds that they do not know.
     fn encode(&self) -> [u8; RECORD_BYTES] {
         let words = match *self {
             Record::Handle(open) => {
@@ -289,13 +258,7 @@ impl Record {
                 let flags = (0..).zip(flags.into_iter().chain([open.is_fenced, open.has_error]));
                 [1, open.ino.0, open.handle.0, flags.map(|(bit, set)| u64::from(set) << bit).sum()]
             }
-            Record::Unflushed { ino, job, is_established } => {
-                [2, ino.0, ANYWHERE, u64::from(job.0) | u64::from(is_established) << 32]
-            }
-            Record::Damage(DamagedLink { ino, entry, job, is_directory, may_be_removed }) => {
-                let flags = u64::from(is_directory) << 8 | u64::from(may_be_removed) << 9;
-                [11 | flags | u64::from(job.0) << 32, ino.0, entry.directory.0, entry.name_hash]
-            }
+            Record::Unflushed(ino) => [2, ino.0, ANYWHERE, 0],
             Record::Mark(Mark::Sync(ino)) => [3, ino.0, 0, 0],
             Record::Loss { scope, is_reported_outside } => {
                 [4, 0, scope, is_reported_outside.into()]
@@ -306,7 +269,7 @@ impl Record {
             Record::Link(Link { ino, entry, is_directory }) => {
                 [if is_directory { 7 } else { 6 }, ino.0, entry.directory.0, entry.name_hash]
             }
-            Record::Mark(Mark::NewEntry(ino)) => [8, ino.0, 0, 0],
+            Record::Mark(Mark::Use(ino)) => [8, ino.0, 0, 0],
             Record::Mark(Mark::Ancestors(ino)) => [9, ino.0, 0, 0],
             Record::History { evicted_up_to } => [10, evicted_up_to, 0, 0],
         };
@@ -314,9 +277,7 @@ impl Record {
     }
 
     fn decode(bytes: &[u8]) -> Option<Record> {
-        let [kind, ino, number, flags] = std::array::from_fn(|word| {
-            u64::from_le_bytes(std::array::from_fn(|byte| bytes[8 * word + byte]))
-        });
+        let [kind, ino, number, flags] = words(bytes);
         let ino = InodeId(ino);
         let flag = |bit: u32| flags >> bit & 1 == 1;
         let mode = OpenMode { write: true, read: flag(3), direct: flag(4), ..OpenMode::default() };
@@ -332,7 +293,7 @@ impl Record {
                 is_fenced: flag(7),
                 has_error: flag(8),
             }),
-            2 => Record::Unflushed { ino, job: Job(flags as u32), is_established: flag(32) },
+            2 => Record::Unflushed(ino),
             3 => Record::Mark(Mark::Sync(ino)),
             4 => Record::Loss { scope: number, is_reported_outside: flag(0) },
             5 => Record::Session { token: StoredToken([ino.0, number]), cached_until: Time(flags) },
@@ -340,19 +301,18 @@ impl Record {
                 let entry = Entry { directory: InodeId(number), name_hash: flags };
                 Record::Link(Link { ino, entry, is_directory: kind == 7 })
             }
-            8 => Record::Mark(Mark::NewEntry(ino)),
+            8 => Record::Mark(Mark::Use(ino)),
             9 => Record::Mark(Mark::Ancestors(ino)),
             10 => Record::History { evicted_up_to: ino.0 },
-            _ if kind as u8 == 11 => Record::Damage(DamagedLink {
-                ino,
-                entry: Entry { directory: InodeId(number), name_hash: flags },
-                job: Job((kind >> 32) as u32),
-                is_directory: kind >> 8 & 1 == 1,
-                may_be_removed: kind >> 9 & 1 == 1,
-            }),
             _ => return None,
         })
     }
+}
+
+fn words(record: &[u8]) -> [u64; 4] {
+    std::array::from_fn(|word| {
+        u64::from_le_bytes(std::array::from_fn(|byte| record[8 * word + byte]))
+    })
 }
 
 #[cfg(test)]
@@ -381,19 +341,16 @@ mod tests {
         };
         let loss = Record::Loss { scope: ANYWHERE, is_reported_outside: true };
         let link = Link { ino, entry: Entry::new(InodeId(5), b"a"), is_directory: false };
-        let (entry, job) = (link.entry, Job(3));
-        let damaged = DamagedLink { ino, entry, job, is_directory: false, may_be_removed: true };
-        assert_eq!(record([2, 7, 5, 0]), Record::unflushed(ino), "0.5.0 records a quota");
+        assert_eq!(record([2, 7, 5, 0]), Record::Unflushed(ino), "0.5.0 records a quota");
+        assert_eq!(record([2, 7, u64::MAX, 3]), Record::Unflushed(ino), "0.7.0 records a process");
         for (words, expected) in [
             ([1, 7, 9, 0b1010_1110], Record::Handle(open)),
             ([1, 7, 9, 0b1_1010_1110], Record::Handle(OpenHandle { has_error: true, ..open })),
-            ([2, 7, u64::MAX, 0], Record::unflushed(ino)),
-            ([2, 7, u64::MAX, 0x1_0000_0003], Record::Unflushed { ino, job, is_established: true }),
-            ([0x3_0000_020b, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Damage(damaged)),
+            ([2, 7, u64::MAX, 0], Record::Unflushed(ino)),
             ([3, 7, 0, 0], Record::Mark(Mark::Sync(ino))),
             ([6, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(link)),
             ([7, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(Link { is_directory: true, ..link })),
-            ([8, 7, 0, 0], Record::Mark(Mark::NewEntry(ino))),
+            ([8, 7, 0, 0], Record::Mark(Mark::Use(ino))),
             ([9, 7, 0, 0], Record::Mark(Mark::Ancestors(ino))),
             ([10, 7, 0, 0], Record::History { evicted_up_to: 7 }),
             ([4, 0, u64::MAX, 1], loss),

@@ -197,12 +197,6 @@ impl Fs {
         self.translator.set_identify(identify);
     }
 
-    /// Tells jobs apart by their threads' process groups, instead of by their users.
-    pub(crate) fn with_process_groups(mut self, process_group_of: fn(u32) -> Option<u32>) -> Self {
-        self.translator.losses.process_group_of = Some(process_group_of);
-        self
-    }
-
     pub(crate) fn with_read_only_probe(mut self, probe: ReadOnlyProbe) -> Self {
         self.translator.set_read_only_probe(probe);
         self
@@ -499,8 +493,7 @@ impl Fs {
             );
         }
         Self::log_losses(&(&files | &others));
-        let established = others.iter().copied().filter(|ino| self.is_established(*ino)).collect();
-        self.translator.on_inodes_lost(&files, &others, &established, |handle| {
+        self.translator.on_inodes_lost(&files, &others, |handle| {
             self.mappings.twins().is_open_for_writing(handle)
         });
         self.sessions_lost += 1;

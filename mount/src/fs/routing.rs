@@ -219,9 +219,8 @@ impl Fs {
     fn on_data_lost(&mut self) {
         self.recorder.iter_mut().for_each(|it| it.sweep_now());
 
-        let lost = take_lost_inodes(&mut self.core);
-        for (&ino, &status) in &lost {
-            self.translator.losses.record_among(ino, status, |it| lost.contains_key(&it));
+        for (ino, status) in take_lost_inodes(&mut self.core) {
+            self.translator.losses.record(ino, status);
             if self.environment.is_durable {
                 let is_writable = |handle| self.mappings.twins().is_open_for_writing(handle);
                 self.translator.fail_closes(ino, status, is_writable);

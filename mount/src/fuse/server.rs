@@ -148,7 +148,7 @@ impl Server {
     /// is dropped with the server.
     pub fn new(fs: Fs, cluster_lost: Sender<Status>) -> Self {
         Server {
-            fs: fs.with_process_groups(process_group_of),
+            fs,
             ledger_file: None,
             closures: never(),
             requests: IdMap::default(),
@@ -326,15 +326,6 @@ impl Server {
             tracked_inodes={tracked_inodes} dirty_files={dirty_files}"
         );
     }
-}
-
-/// Threads and groups outside the mount's PID namespace have the ID 0.
-fn process_group_of(thread: u32) -> Option<u32> {
-    if thread == 0 {
-        return None;
-    }
-    let group = nix::unistd::getpgid(Some(nix::unistd::Pid::from_raw(thread as i32))).ok()?;
-    Some(group.as_raw() as u32).filter(|id| *id != 0)
 }
 
 /// The FUSE operation name, for metrics and logs.

@@ -230,7 +230,7 @@ impl Guard<'_> {
         node_ids::set_switches(self.connection.read_header().map_or(0, |header| header.switches));
         let mut file = self.connection.ledger_file()?;
         let mut ledger = file.load().unwrap_or_default();
-        let is_unflushed = |record: &Record| matches!(record, Record::Unflushed { .. });
+        let is_unflushed = |record: &Record| matches!(record, Record::Unflushed(_));
         tracing::warn!(
             unflushed_inodes = ledger.changes().filter(is_unflushed).count(),
             "the mount process is gone; keeping its connection for `dfs-mount --replace`"
@@ -259,9 +259,9 @@ impl Guard<'_> {
             {
                 match refused {
                     Refused::Release(handle) => ledger.remove(Key::Handle(Handle(handle))),
-                    Refused::Writeback(ino) => ledger.insert(Record::unflushed(ino)),
+                    Refused::Writeback(ino) => ledger.insert(Record::Unflushed(ino)),
                 }
-                if let Some((offset, bytes)) = ledger.poll_write() {
+                while let Some((offset, bytes)) = ledger.poll_write() {
                     file.write(offset, &bytes)?;
                 }
             }

@@ -3,7 +3,9 @@
 use dfs_mount::internal;
 use dfs_proto::random::Random;
 
-use super::losses::{buffer_write, create_fails, make, make_quota, move_entry, sync_fails};
+use super::losses::{
+    buffer_write, create_fails, make, make_quota, move_entry, read_fails, sync_fails,
+};
 use super::*;
 
 impl World {
@@ -192,12 +194,34 @@ fn every_report_survives_a_crash() {
         }
         let sync = Request::Sync { ino: job, handle: Some(open), directory: true };
         assert_eq!(world.call(sync) != Reply::Done, is_first);
-        assert!(create_fails(world, job) && create_fails(world, top));
+        assert_eq!([job, top].map(|ino| create_fails(world, ino)), [is_first; 2]);
+        world.crash();
+        assert_eq!(read_fails(world, ino), is_first);
     }
+}
 
-    assert_eq!(world.call(Request::Unlink { parent: job, name: "f".into() }), Reply::Done);
-    world.crash();
-    assert!(!create_fails(world, job) && !create_fails(world, top));
+#[test]
+fn a_file_that_0_7_0_has_recorded_as_damaged_fails_one_open() {
+    let world = &mut caching_world(1);
+    let out = make(world, ROOT, "out", NewKind::Directory);
+    let file = make(world, out, "f", NewKind::File);
+    assert!(!sync_fails(world, ROOT));
+    // The directory has yet to fail a create, and two jobs have changed the file.
+    let records = [
+        [8, out.0, 0, 0],
+        [0x3_0000_030b, out.0, ROOT.0, 1],
+        [0x3_0000_020b, file.0, out.0, 2],
+        [0x4_0000_020b, file.0, out.0, 2],
+    ];
+    world.ledgers[0] = records.as_flattened().iter().flat_map(|it| it.to_le_bytes()).collect();
+
+    for is_first in [true, false] {
+        world.crash();
+        world.deliver();
+        assert_eq!([read_fails(world, file), create_fails(world, out)], [is_first; 2]);
+    }
+    let mut kinds = world.ledgers[0].iter().step_by(32);
+    assert!(kinds.all(|kind| *kind != 11), "a rollback would find the damage again");
 }
 
 #[test]

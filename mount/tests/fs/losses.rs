@@ -1,6 +1,7 @@
 //! Tests which calls report lost changes.
 
 use dfs_client::internal::Environment;
+use dfs_proto::wire::namespace::RenameMode;
 
 use super::*;
 
@@ -53,18 +54,32 @@ pub fn move_entry(
     name: &str,
     to_parent: InodeId,
 ) -> Reply {
-    world.call(rename((from_parent, name), (to_parent, name)))
+    world.call(rename_with((from_parent, name), (to_parent, name), RenameMode::Replace))
 }
 
-fn rename(from: (InodeId, &str), to: (InodeId, &str)) -> Request {
+fn rename_with(from: (InodeId, &str), to: (InodeId, &str), mode: RenameMode) -> Request {
     Request::Rename {
         from_parent: from.0,
         from_name: from.1.into(),
         to_parent: to.0,
         to_name: to.1.into(),
-        mode: dfs_proto::wire::namespace::RenameMode::Replace,
+        mode,
         leaves_whiteout: false,
     }
+}
+
+pub fn read_fails(world: &mut World, ino: InodeId) -> bool {
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    match world.call(Request::Open { ino, mode }) {
+        Reply::Opened(handle) => world.call(Request::Release { handle }) != Reply::Done,
+        _ => true,
+    }
+}
+
+fn fail_commit(world: &mut World) {
+    world.commit_error = Some(Status::RightLost);
+    world.run_for(Duration::from_secs(3));
+    world.commit_error = None;
 }
 
 #[test]
@@ -132,174 +147,80 @@ fn failed_commit_is_reported_once_to_each_open_descriptor() {
 }
 
 #[test]
-fn recreating_a_lost_directory_does_not_hide_its_files() {
-    let world = &mut caching_world(1);
-    let table = make(world, ROOT, "table", NewKind::Directory);
-    let part = make(world, table, "part", NewKind::Directory);
-    make(world, part, "data", NewKind::File);
-    world.lose_session();
-
-    // Another of the job's tasks gets the error. This one has noticed nothing.
-    let sync = Request::Sync { ino: table, handle: None, directory: true };
-    assert_ne!(world.call_as(0, Context { pid: USER.pid + 1, ..USER }, sync), Reply::Done);
-    world.call(Request::Lookup { parent: table, name: "part".into() });
-    let part = make(world, table, "part", NewKind::Directory);
-    assert!(create_fails(world, table) && create_fails(world, table));
-    make(world, part, "data", NewKind::File);
-    assert!(!create_fails(world, table));
-}
-
-#[test]
-fn a_job_can_remove_a_file_that_is_missing_but_still_gets_an_error() {
-    for removes_first in [true, false] {
+fn each_place_fails_once() {
+    for lose in [World::lose_session, World::crash, fail_commit] {
         let world = &mut caching_world(1);
-        let out = make(world, ROOT, "out", NewKind::Directory);
-        make(world, out, "data", NewKind::File);
-        world.lose_session();
-
-        if !removes_first {
-            assert!(create_fails(world, out) && create_fails(world, out));
-        }
-        assert_eq!(world.call(Request::Lookup { parent: out, name: "data".into() }), Reply::Absent);
-
-        assert_eq!([create_fails(world, out), create_fails(world, out)], [removes_first, false]);
-    }
-}
-
-#[test]
-fn a_job_can_replace_a_damaged_file_by_a_rename() {
-    for (name, permissions) in [("f.tmp", 0o644), (".f.Xa93Bq", 0o600)] {
-        let world = &mut caching_world(1);
-        let out = make(world, ROOT, "out", NewKind::Directory);
-        buffer_write(world, out);
-        world.lose_session();
-
-        let mode = OpenMode { write: true, exclusive: true, ..OpenMode::default() };
-        let create =
-            Request::Create { parent: out, name: name.into(), permissions, umask: 0, mode };
-        let rename_to = |target| rename((out, name), (out, target));
-        let requests = [create.clone(), create, rename_to("_SUCCESS"), rename_to("f")];
-        let failures = requests.map(|request| matches!(world.call(request), Reply::Error(_)));
-
-        assert_eq!(failures, [true, false, true, false]);
-        assert!(!create_fails(world, out));
-    }
-}
-
-#[test]
-fn a_service_that_keeps_appending_to_its_log_is_refused_once() {
-    for (kind, ends_damage) in [(WriteKind::Append, true), (WriteKind::At, false)] {
-        let world = &mut caching_world(1);
-        let app = make(world, ROOT, "app", NewKind::Directory);
+        let [app, clean] = ["app", "clean"].map(|name| make(world, ROOT, name, NewKind::Directory));
         let logs = make(world, app, "logs", NewKind::Directory);
         let log = buffer_write(world, logs);
-        world.lose_session();
-
-        let handle = world.open(log, true);
-        world.write(log, handle, 0, b"line", kind);
-        assert!(create_fails(world, app) && create_fails(world, app), "it had noticed nothing");
-
-        world.write(log, handle, 4, b"line", kind);
-        assert_eq!(create_fails(world, app), !ends_damage);
-        let rotation = world.call(rename((logs, "f"), (logs, "f.1")));
-        assert_eq!(rotation == Reply::Done, ends_damage);
-    }
-}
-
-#[test]
-fn missing_files_stop_other_jobs_only_until_their_own_has_failed() {
-    let world = &mut caching_world(1);
-    let [out, done] = ["out", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));
-    assert!(!sync_fails(world, ROOT));
-    make(world, out, "missing", NewKind::File);
-    world.lose_session();
-
-    let move_fails = |world: &mut World, uid| {
-        world.call_as(0, Context { uid, ..USER }, rename((ROOT, "out"), (done, "out")))
-            != Reply::Done
-    };
-    let failures = [1, 1, 2, USER.uid, USER.uid, 3].map(|uid| move_fails(world, uid));
-
-    assert_eq!(failures, [true, true, true, true, true, false]);
-}
-
-#[test]
-fn listing_ends_the_damage_of_a_missing_file_only_after_an_error() {
-    let world = &mut caching_world(1);
-    let out = make(world, ROOT, "out", NewKind::Directory);
-    make(world, out, "data", NewKind::File);
-    world.lose_session();
-
-    world.call(Request::OpenDirectory { ino: out });
-    assert!(create_fails(world, out));
-    world.call(Request::OpenDirectory { ino: out });
-    assert!(sync_fails(world, out) && create_fails(world, out));
-
-    world.call(Request::OpenDirectory { ino: out });
-    assert!(!create_fails(world, out));
-}
-
-#[test]
-fn a_job_can_start_again_after_a_failed_sync() {
-    // A script has a process for each step, and a program may have a single thread.
-    for [rm, mkdir] in [[2, 3], [USER.pid; 2]].map(|it| it.map(|pid| Context { pid, ..USER })) {
-        let world = &mut caching_world(1);
-        let job = make(world, ROOT, "job", NewKind::Directory);
-        let out = make(world, job, "out", NewKind::Directory);
-        make(world, out, "data", NewKind::File);
-        world.lose_session();
-
-        assert!(sync_fails(world, job));
-        world.call_as(0, rm, Request::Lookup { parent: job, name: "out".into() });
-        let (name, kind) = ("out".into(), NewKind::Directory);
-        let request = Request::MakeNode { parent: job, name, kind, mode: 0o755, umask: 0 };
-        let Reply::Entry(out) = world.call_as(0, mkdir, request) else { panic!("cannot mkdir") };
-
-        assert!(!create_fails(world, out.ino) && !create_fails(world, job));
-    }
-}
-
-#[test]
-fn a_job_can_start_again_after_another_machine_has_removed_its_output() {
-    for lose in [World::lose_session, World::crash] {
-        let world = &mut caching_world(2);
-        let job = make(world, ROOT, "job", NewKind::Directory);
-        let out = make(world, job, "out", NewKind::Directory);
-        assert!(!sync_fails(world, out));
-        make(world, out, "data", NewKind::File);
         lose(world);
 
-        let rmdir = Request::RemoveDirectory { parent: job, name: "out".into() };
-        assert_eq!(world.call_as(1, USER, rmdir), Reply::Done);
-        let out = make(world, job, "out", NewKind::Directory);
-
-        assert!(!create_fails(world, out) && !create_fails(world, job));
+        assert!(!create_fails(world, ROOT) && !create_fails(world, clean));
+        let handle = world.open(log, true);
+        for is_first in [true, false] {
+            assert_eq!([app, logs].map(|ino| create_fails(world, ino)), [is_first; 2]);
+            assert_eq!([ROOT, app, logs].map(|ino| sync_fails(world, ino)), [is_first; 3]);
+            assert_eq!([read_fails(world, log), !world.sync(log, handle)], [is_first; 2]);
+        }
     }
 }
 
 #[test]
-fn a_failed_write_repairs_nothing() {
+fn the_root_fails_a_create_only_for_its_own_files() {
     let world = &mut caching_world(1);
-    let (handle, Attributes { ino, .. }) = world.create("f");
-    world.write(ino, handle, 0, b"lost", WriteKind::At);
+    buffer_write(world, ROOT);
     world.lose_session();
 
-    let (bytes, kind) = (Bytes::from("more"), WriteKind::At);
-    let write = Request::Write { ino, handle, offset: 4, bytes, kind, sync: false };
-    assert_eq!(world.call(write), Reply::Error(Status::SessionGone));
-    let later = world.open(ino, false);
-    assert_eq!([world.sync(ino, later), world.sync(ino, later)], [false, true]);
+    assert_eq!([ROOT; 2].map(|ino| create_fails(world, ino)), [true, false]);
+}
 
-    assert!(create_fails(world, ROOT) && create_fails(world, ROOT));
+#[test]
+fn a_rename_reports_for_both_parents_and_the_directories_that_it_moves() {
+    for mode in [RenameMode::Replace, RenameMode::Exchange] {
+        let world = &mut caching_world(1);
+        let [old, new] = ["old", "new"].map(|name| make(world, ROOT, name, NewKind::Directory));
+        let [moved, other] = [old, new].map(|parent| make(world, parent, "d", NewKind::Directory));
+        assert!(!sync_fails(world, ROOT));
+        make(world, moved, "f", NewKind::File);
+        make(world, other, "f", NewKind::File);
+        world.lose_session();
+
+        let request = rename_with((old, "d"), (new, "d"), mode);
+        assert_eq!(world.call(request), Reply::Error(Status::SessionGone));
+
+        let failures = [old, new, moved, other].map(|ino| create_fails(world, ino));
+        assert_eq!(failures, [false, false, false, mode == RenameMode::Replace]);
+    }
+}
+
+#[test]
+fn calls_that_discover_the_loss_are_the_ones_that_report_it() {
+    for is_open_first in [true, false] {
+        let world = &mut caching_world(1);
+        let out = make(world, ROOT, "out", NewKind::Directory);
+        let (handle, Attributes { ino, .. }) = world.create("f");
+        assert_eq!(move_entry(world, ROOT, "f", out), Reply::Done);
+        assert!(!sync_fails(world, ROOT));
+        while world.mounts[0].dirty_files() == 0 {
+            world.run_for(Duration::from_millis(100));
+            world.write(ino, handle, 0, b"lost", WriteKind::At);
+        }
+        world.call(Request::Release { handle });
+
+        // The mount is paused until its lease has expired.
+        world.end_session();
+        world.deliver();
+        world.now = world.now + 2 * limits::SESSION_LEASE;
+
+        if is_open_first {
+            assert_eq!([ino; 2].map(|ino| read_fails(world, ino)), [true, false]);
+        }
+        assert_eq!([out; 2].map(|ino| create_fails(world, ino)), [true, false]);
+    }
 }
 
 #[test]
 fn durable_close_fails_only_for_descriptors_that_were_open_at_the_loss() {
-    let fail_commit = |world: &mut World| {
-        world.commit_error = Some(Status::RightLost);
-        world.run_for(Duration::from_secs(3));
-        world.commit_error = None;
-    };
     for lose in [World::lose_session, fail_commit] {
         let world = &mut caching_world(1);
         let durable = Environment { is_durable: true, ..Environment::default() };
@@ -317,56 +238,19 @@ fn durable_close_fails_only_for_descriptors_that_were_open_at_the_loss() {
 }
 
 #[test]
-fn removing_temporary_files_hides_no_loss() {
-    for is_rename_lost in [true, false] {
-        let world = &mut caching_world(1);
-        let out = make(world, ROOT, "out", NewKind::Directory);
-        let staging = make(world, out, "staging", NewKind::Directory);
-        make(world, staging, "temporary", NewKind::File);
-        assert!(!sync_fails(world, out));
-        if is_rename_lost {
-            assert_eq!(move_entry(world, staging, "temporary", out), Reply::Done);
-        } else {
-            make(world, staging, "data", NewKind::File);
-        }
-        world.lose_session();
-
-        world.call(Request::Lookup { parent: staging, name: "temporary".into() });
-        let unlink = Request::Unlink { parent: staging, name: "temporary".into() };
-        assert_eq!(world.call(unlink), Reply::Done);
-        assert!(create_fails(world, out) && create_fails(world, out));
-    }
-}
-
-#[test]
-fn writing_and_syncing_repairs_a_file() {
-    let world = &mut caching_world(1);
-    let ino = buffer_write(world, ROOT);
-    world.lose_session();
-
-    let handle = world.open(ino, true);
-    assert_eq!([world.sync(ino, handle), world.sync(ino, handle)], [false, true]);
-    world.write(ino, handle, 0, b"again", WriteKind::At);
-    assert!(create_fails(world, ROOT) && create_fails(world, ROOT));
-    assert!(world.sync(ino, handle) && !create_fails(world, ROOT));
-}
-
-#[test]
-fn loss_follows_a_rename() {
+fn fsync_error_follows_a_rename_into_new_directories() {
     for moves_directory in [true, false] {
         let world = &mut caching_world(1);
         let [job, done] = ["job", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));
-        let ino = buffer_write(world, job);
+        buffer_write(world, job);
         world.lose_session();
-        assert!(!sync_fails(world, done));
+        assert_eq!([done, ROOT].map(|ino| sync_fails(world, ino)), [false, true]);
 
         let (parent, name) = if moves_directory { (ROOT, "job") } else { (job, "f") };
-        for _ in 0..2 {
-            assert_eq!(move_entry(world, parent, name, done), Reply::Error(Status::SessionGone));
-        }
-        let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
-        world.call(Request::SetAttributes { ino, set });
+        assert_eq!(move_entry(world, parent, name, done), Reply::Error(Status::SessionGone));
         assert_eq!(move_entry(world, parent, name, done), Reply::Done);
-        assert_eq!([done, done].map(|ino| sync_fails(world, ino)), [true, false]);
+
+        assert_eq!([done, done, ROOT].map(|ino| sync_fails(world, ino)), [true, false, false]);
+        assert!(!create_fails(world, done));
     }
 }

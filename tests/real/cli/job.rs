@@ -373,7 +373,6 @@ fn run_fails_if_any_host_has_lost_changes() {
             [[ $found ]] || break
         done
         if sync /tmp/job || touch /tmp/job/_SUCCESS; then exit 9; fi
-        rm /tmp/job/$n
         touch /tmp/job/_SUCCESS
         sync /tmp/job"#;
     let kill = "mkdir /tmp/job/out; echo result >/tmp/job/out/result; kill -9 $mount";

@@ -1,27 +1,28 @@
 //! A mount is paused with buffered changes, while another client lists and moves its directories.
 //! Its programs then sync and create files, in random order. For each change that turns out lost:
 //!
-//! - The file's fsync has failed, and so has that of each directory above it, through both a new
-//!   descriptor and one that was open.
-//! - The next create or rename in its directory has failed.
+//! - The file's fsync has failed, and so has its read-only open.
+//! - Each directory above it has failed an fsync, through both a new descriptor and one that was
+//!   open, and a create, link or rename. The root is exempt from the latter.
 //!
-//! No fsync fails twice, nor does another job's create, and nothing fails in a directory without
-//! changes. The job itself cannot publish a damaged result until it has removed that.
+//! After that, the errors end: nothing fails twice, and nothing fails in a directory without
+//! changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
-use dfs_proto::types::{InodeId, Name, ROOT};
+use dfs_proto::types::{ByteRange, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{
     NewKind, Op, Query, QueryReply, RenameMode, SetAttributes, WriteAt,
 };
 
-use crate::calls::{create, name};
-use crate::kernel::Kernel;
+use super::page_cache::jobs::locked;
+use crate::calls::{create, name, write};
+use crate::kernel::{Kernel, Linux};
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::world::network::{Pid, Speed};
@@ -29,6 +30,8 @@ use crate::world::{MILLISECOND, SECOND};
 
 const FILES: usize = 6;
 const DATA: &[u8] = b"result";
+/// The choice with which [`Kernel::call`] opens and closes the file.
+const NEW_DESCRIPTOR: u64 = 2;
 
 /// What an acknowledged change has made of a directory entry.
 #[derive(Debug)]
@@ -45,9 +48,9 @@ struct Change {
 enum Probe {
     SyncFile(InodeId),
     SyncDirectory(InodeId),
+    Read(InodeId),
+    /// A create, link or rename in the directory.
     Publish(InodeId),
-    /// A create by another job.
-    Unrelated(InodeId),
 }
 
 impl Probe {
@@ -57,14 +60,26 @@ impl Probe {
             Probe::SyncDirectory(ino) => {
                 kernel.sync_and_close(kernel.open_directory(ino).await?).await
             }
-            Probe::Publish(ino) if choice.is_multiple_of(3) => {
-                let (old, new) = (name("old"), name("new"));
-                kernel.rename(ino, &old, ino, &new, RenameMode::Exchange).await.map(drop)
+            Probe::Read(ino) => {
+                let range = ByteRange { offset: 0, length: 1 };
+                match kernel.call(Call::Read { ino, range }, NEW_DESCRIPTOR).await {
+                    // Its creation was lost.
+                    Err(Status::Stale | Status::NotFound) => Ok(()),
+                    result => result.map(drop),
+                }
             }
-            Probe::Publish(ino) | Probe::Unrelated(ino) => {
-                let user = u32::from(self == Probe::Unrelated(ino));
-                let marker = create(ino, &choice.to_string(), NewKind::File, user);
-                kernel.call(marker, choice).await.map(drop)
+            Probe::Publish(ino) => {
+                let (old, new, marker) = (name("old"), name("new"), choice.to_string());
+                match choice % 4 {
+                    0 => kernel.rename(ino, &old, ino, &new, RenameMode::Exchange).await,
+                    1 => {
+                        let file = kernel.open_path(ino, &old).await?.expect("it was synced");
+                        kernel.link(file, ino, &name(&marker)).await
+                    }
+                    2 => kernel.call(create(ino, &marker, NewKind::Directory, 0), 1).await,
+                    _ => kernel.call(create(ino, &marker, NewKind::File, 0), choice / 4).await,
+                }
+                .map(drop)
             }
         }
     }
@@ -205,6 +220,7 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
         Change { file, directory, name: name(&text), size_and_mode: Some((0, 0o755)) }
     });
     assert!(!scene.fails(Probe::SyncDirectory(top)));
+    let paths = BTreeMap::from(busy.map(|ino| (ino, scene.path_to_root(ino))));
     let descriptors = directories
         .map(|ino| scene.program(async move |kernel| kernel.open_directory(ino).await.unwrap()));
 
@@ -226,10 +242,12 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
 
     // The first probe usually starts before the mount knows of the loss.
     let mut probes = Vec::from(directories.map(Probe::SyncDirectory));
-    probes.extend(busy.map(Probe::Publish));
-    probes.extend(changes.iter().map(|change| Probe::SyncFile(change.file)));
+    probes.extend([top, a, b, quiet, below_a, below_b].map(Probe::Publish));
+    probes.extend(changes.iter().flat_map(|it| [Probe::SyncFile(it.file), Probe::Read(it.file)]));
     probes.sort_by_cached_key(|_| scene.random.next());
     let failed = BTreeSet::from_iter(probes.iter().copied().filter(|probe| scene.fails(*probe)));
+    // Only a directory fsync asks the cluster where another client has moved a directory.
+    let has_archive_failed = scene.fails(Probe::Publish(archive));
     let mut failed_descriptors = BTreeSet::new();
     for (ino, open) in directories.into_iter().zip(descriptors) {
         if scene.program(async move |kernel| kernel.sync_and_close(open).await).is_err() {
@@ -244,25 +262,26 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
             assert!(failed_descriptors.contains(&ino), "a descriptor of {ino} hides {change:?}");
         }
         assert!(failed.contains(&Probe::SyncFile(change.file)), "fsync hides {change:?}");
-        assert!(failed.contains(&Probe::Publish(change.directory)), "published {change:?}");
-    }
-    assert!(!failed.contains(&Probe::SyncDirectory(quiet)) && !failed_descriptors.contains(&quiet));
-    for change in lost.iter().filter(|change| change.size_and_mode.is_some()) {
-        for ino in [change.directory, top] {
-            assert!(scene.fails(Probe::Publish(ino)), "a retry in {ino} published {change:?}");
+        let exists = scene.run.namespace().attributes(change.file).is_ok();
+        assert!(failed.contains(&Probe::Read(change.file)) || !exists, "open hides {change:?}");
+        for &ino in paths[&change.directory].iter().filter(|ino| **ino != ROOT) {
+            assert!(failed.contains(&Probe::Publish(ino)), "{ino} publishes {change:?}");
         }
+        let is_archived = scene.path_to_root(change.directory).contains(&archive);
+        assert!(has_archive_failed || !is_archived, "the archive publishes {change:?}");
     }
 
-    probes.retain(|probe| !matches!(probe, Probe::Publish(_)));
-    probes.extend(busy.map(Probe::Unrelated));
-    for probe in probes.into_iter().chain([Probe::Publish(quiet)]) {
+    assert!(!failed.contains(&Probe::SyncDirectory(quiet)) && !failed_descriptors.contains(&quiet));
+    assert!(!failed.contains(&Probe::Publish(quiet)));
+    for probe in probes.into_iter().chain([Probe::Publish(archive)]) {
         assert!(!scene.fails(probe), "{probe:?} has nothing to report");
     }
+    scene.make_directory(ROOT, &format!("{round}-next"));
     lost.len()
 }
 
 #[test]
-fn no_sync_succeeds_for_a_lost_change() {
+fn every_loss_is_reported_and_the_errors_end() {
     crate::with_seeds(12, |seed| {
         let mut scene = Scene::new(seed);
         let mut lost = 0;
@@ -275,14 +294,6 @@ fn no_sync_succeeds_for_a_lost_change() {
         }
         panic!("nothing was lost");
     });
-}
-
-/// How a job's output is removed before it starts again.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Cleanup {
-    Tree,
-    Files,
-    OnAnotherMachine,
 }
 
 impl Scene {
@@ -321,9 +332,8 @@ fn rename(from_parent: InodeId, from: &str, to_parent: InodeId, to: &str) -> Cal
 }
 
 #[test]
-fn a_damaged_result_is_not_published_until_it_is_removed() {
-    crate::with_seeds(6, |seed| {
-        let cleanup = [Cleanup::Tree, Cleanup::Files, Cleanup::OnAnotherMachine][seed as usize % 3];
+fn moving_a_result_fails_once_at_each_level() {
+    crate::with_seeds(4, |seed| {
         let is_missing = seed % 2 == 1;
         let scene = &mut Scene::new(seed);
         let [jobs, done] = ["jobs", "done"].map(|text| scene.make_directory(ROOT, text));
@@ -331,37 +341,45 @@ fn a_damaged_result_is_not_published_until_it_is_removed() {
         let part = scene.make_directory(table, "part");
         let file = scene.lose_file(part, is_missing);
 
-        // Other jobs get at most one error, which does not help the damaged one.
-        let sibling = scene.make_directory(jobs, "sibling");
-        assert!(!scene.fails(Probe::Publish(sibling)));
-        assert!(scene.succeeds(rename(jobs, "sibling", jobs, "finished")));
-        assert_eq!([jobs; 2].map(|ino| scene.fails(Probe::Unrelated(ino))), [true, false]);
+        // Another program takes the error of the parent, but not that of the result.
+        assert_eq!([jobs; 2].map(|ino| scene.fails(Probe::Publish(ino))), [true, false]);
+        let attempts = [(); 2].map(|()| scene.succeeds(rename(jobs, "table", done, "table")));
+        assert_eq!(attempts, [false, true]);
+        assert!(!scene.fails(Probe::Publish(table)) && !scene.fails(Probe::Publish(done)));
 
-        for _ in 0..3 {
-            scene.fails(Probe::SyncDirectory(table));
-            assert!(scene.fails(Probe::Publish(table)) && scene.fails(Probe::Publish(jobs)));
-            assert!(!scene.succeeds(rename(jobs, "table", done, "table")));
-            assert!(!scene.succeeds(create(done, "table", NewKind::Directory, 0)), "a copy");
-            assert!(!scene.succeeds(rename(table, "part", done, "part")));
-            if !is_missing {
-                assert!(!scene.succeeds(rename(part, "data", done, "old")));
-                assert!(
-                    scene.program(async move |it| it.open(file, libc::O_RDONLY).await.is_err())
-                );
-            }
+        // `shutil.move` copies a file that it cannot rename.
+        if !is_missing {
+            assert!(!scene.succeeds(rename(part, "data", done, "data")));
+            assert_eq!([file; 2].map(|ino| scene.fails(Probe::Read(ino))), [true, false]);
         }
-
-        let mut remove = |op| match cleanup {
-            Cleanup::OnAnotherMachine => _ = scene.run.call_ok(scene.other, Call::Op(op)),
-            _ => assert!(scene.succeeds(Call::Op(op))),
-        };
-        for text in ["data", "old", "new"].into_iter().skip(is_missing.into()) {
-            remove(Op::Unlink { parent: part, name: name(text) });
-        }
-        if cleanup != Cleanup::Files {
-            remove(Op::Rmdir { parent: table, name: name("part") });
-        }
-        assert!(!scene.fails(Probe::Publish(table)) && !scene.fails(Probe::Publish(jobs)));
-        assert!(scene.succeeds(rename(jobs, "table", done, "table")));
+        assert_eq!([done; 2].map(|ino| scene.fails(Probe::SyncDirectory(ino))), [true, false]);
     });
+}
+
+/// To write back a file's stores before an unlock, the mount itself opens it read-only.
+#[test]
+fn the_mount_does_not_take_its_own_report() {
+    let scene = &mut Scene::new(1);
+    scene.run.world.mount(scene.worker).set_linux(Linux::V6_18);
+    let directory = scene.make_directory(ROOT, "job");
+    let ino = scene.lose_file(directory, false);
+    scene.run.call_ok(scene.other, write(ino, &DATA.into()));
+    scene.run.call_ok(scene.other, Call::Open { ino });
+
+    scene.program(async move |kernel| {
+        kernel
+            .call(Call::Query(Query::Lookup { parent: directory, name: name("data") }), 1)
+            .await
+            .unwrap();
+        let file = kernel.open(ino, libc::O_RDWR).await.unwrap();
+        let mapping = kernel.map(file).await.unwrap();
+        for _ in 0..5 {
+            locked(kernel, file, kernel.load(mapping, 0..1)).await.unwrap();
+        }
+        kernel.leave_open(file);
+    });
+
+    let mut open_fails =
+        || scene.program(async move |it| it.open(ino, libc::O_RDONLY).await.is_err());
+    assert_eq!([open_fails(), open_fails()], [true, false]);
 }

@@ -146,7 +146,7 @@ pub(super) enum SubtreeStep {
     Mark(InodeId),
 }
 
-/// A request that waits for the attributes of `ino`; see `inheritance` and `publication`.
+/// A request that waits for the attributes of `ino`; see `inheritance`.
 #[derive(Debug)]
 pub(super) struct Deferred {
     pub token: Token,
@@ -174,13 +174,6 @@ pub(super) enum Continuation {
     },
     /// Continue a directory fsync with the parent of a directory that contains a loss.
     TraceLoss {
-        token: Token,
-        directory: InodeId,
-    },
-    /// Continue a request that damage would fail, unless that is gone; see `publication`.
-    CheckDamage(Box<Deferred>),
-    /// Reply to a removal, after learning whether it has emptied this damaged directory.
-    CheckEmptied {
         token: Token,
         directory: InodeId,
     },
@@ -326,7 +319,6 @@ impl Continuation {
             | Read { token, .. }
             | SyncDirectory { token, .. }
             | TraceLoss { token, .. }
-            | CheckEmptied { token, .. }
             | Attributes { token, .. }
             | EntryOpReply { token, .. }
             | FindParent { token, .. }
@@ -351,7 +343,7 @@ impl Continuation {
             }
             ClearSetgid { then } => then.0.token(),
             Subtree(call) => Some(call.token),
-            Inspect(deferred) | CheckDamage(deferred) => Some(deferred.token),
+            Inspect(deferred) => Some(deferred.token),
             LookUpSnapdir(lookup) => Some(lookup.token),
             PromoteSnapshot(promotion) => Some(promotion.token),
             Background | Unlock => None,

@@ -1,13 +1,16 @@
 //! Decides which requests report a *loss*: changes that were acknowledged but never committed.
 //!
-//! A loss marks its inode and every directory above it, and each mark fails one fsync. As with
-//! Linux's `errseq_t`, the inode's other open descriptors then get the error too. A program thus
-//! cannot consume the error of another that works elsewhere.
+//! A loss marks its inode and every directory above it. Each mark fails one call and is then gone,
+//! so that long-running programs recover:
 //!
-//! Many programs never sync; see `publication.rs` for those.
+//! - [`Mark::Sync`] fails an fsync. As with Linux's `errseq_t`, the inode's other open descriptors
+//!   then get the error too. A program thus cannot consume the error of another that works
+//!   elsewhere.
+//! - [`Mark::Use`] is for programs that never sync. It fails a call with which they could publish
+//!   an incomplete result: a create, link or rename, or the read-only open with which they would
+//!   copy a file that they could not rename.
 
-use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_client::Call;
 use dfs_proto::internal::IdMap;
@@ -20,17 +23,16 @@ use super::calls::{Calls, Continuation};
 use super::handles::Handles;
 use super::parents::{Parents, UNKNOWN};
 use super::pending_errors::PendingErrors;
-use super::publication::{Admission, Publication};
-use crate::fs::ledger::{Entry, Job, Link, Mark};
-use crate::fs::requests::{Context, Handle, Reply, Request, Token};
+use crate::fs::ledger::{Entry, Link, Mark};
+use crate::fs::requests::{Handle, Reply, Request, Token};
 
 /// A request whose reply shows where an inode is, or has to report a loss.
 #[derive(Clone, Copy, Debug)]
 enum Watched {
     Lookup(Entry),
-    Create(Entry, Job),
-    Remove(Entry),
-    Rename { from: Entry, to: Entry, mode: RenameMode, job: Job },
+    Create(Entry),
+    Rename { from: Entry, to: Entry, mode: RenameMode },
+    ReadOnlyOpen(InodeId),
     Sync { ino: InodeId, handle: Option<Handle>, is_directory: bool },
 }
 
@@ -38,111 +40,66 @@ enum Watched {
 pub(crate) struct Losses {
     pub errors: PendingErrors,
     pub parents: Parents,
-    pub publication: Publication,
-    /// Returns the ID of a thread's process group, if the driver can see the thread.
-    pub process_group_of: Option<fn(u32) -> Option<u32>>,
     /// The inodes that have got new links, which the ledger may need.
     pub relinked: Vec<InodeId>,
     requests: IdMap<Token, Watched>,
+    /// The mount's own threads that are visiting a marked file. Their opens must not take its mark.
+    visitors: BTreeMap<u32, InodeId>,
 }
 
 impl Losses {
     /// Records the loss of a change to the inode's data, attributes or entries.
     pub fn record(&mut self, ino: InodeId, status: Status) {
-        self.record_among(ino, status, |_| false);
+        self.errors.mark(Mark::Sync(ino), status);
+        self.record_except_fsync(ino, status);
     }
 
     /// Like [`Self::record`], for a file whose own fsync Linux will fail.
-    pub fn record_in_directories(&mut self, ino: InodeId, status: Status) {
-        self.mark_directories(ino, status);
-        if status.errno() == libc::EIO {
-            self.publication.record(ino, |_| false, &self.parents, &mut self.errors);
-        }
-    }
+    pub fn record_except_fsync(&mut self, ino: InodeId, status: Status) {
+        self.mark_use(ino, status);
 
-    /// Like [`Self::record`], for an inode whose creation may be lost with those of `others`.
-    pub fn record_among(&mut self, ino: InodeId, status: Status, others: impl Fn(InodeId) -> bool) {
-        self.errors.mark(Mark::Sync(ino), status);
-        self.mark_directories(ino, status);
-        if status.errno() == libc::EIO {
-            self.publication.record(ino, others, &self.parents, &mut self.errors);
-        }
-    }
-
-    fn mark_directories(&mut self, ino: InodeId, status: Status) {
-        let mut directories = BTreeSet::new();
-        if self.parents.is_directory(ino) {
-            directories.insert(ino);
-        } else {
-            directories.extend(self.parents.links_of(ino).map(|link| link.entry.directory));
-        }
-
+        let mut directories = self.directories_of(ino);
         let has_unknown = directories.remove(&UNKNOWN);
         if has_unknown || directories.is_empty() {
             tracing::debug!(%ino, "a loss is in an unknown directory");
             self.errors.mark_all_directories(status);
         }
+
         for directory in directories {
-            self.mark_upward(directory, status);
-            // A program that has run out of space must be able to continue once it has freed some.
-            if status.errno() == libc::EIO {
-                self.errors.mark(Mark::NewEntry(directory), status);
+            self.errors.mark(Mark::Ancestors(directory), status);
+            for above in self.parents.path_to_root(directory) {
+                self.errors.mark(Mark::Sync(above), status);
+                // Unrelated programs share the root, so it stands only for its own entries.
+                if above != ROOT || directory == ROOT {
+                    self.mark_use(above, status);
+                }
             }
         }
     }
 
-    pub(super) fn on_request(
-        &mut self,
-        token: Token,
-        context: Context,
-        request: &Request,
-    ) -> Admission {
-        // This takes a system call, which most requests do not need.
-        let process_group_of = self.process_group_of;
-        let job = LazyCell::new(|| {
-            Job::new(process_group_of.and_then(|of| of(context.pid)), context.uid)
-        });
-
-        self.watch(token, || *job, request);
-        self.publication.on_request(
-            token,
-            context.pid,
-            || *job,
-            request,
-            &self.parents,
-            &mut self.errors,
-        )
-    }
-
-    /// Continues after [`Admission::Check`].
-    pub(super) fn on_checked(
-        &mut self,
-        token: Token,
-        result: Result<dfs_client::Reply, Status>,
-    ) -> Admission {
-        match linked_inode(result) {
-            Ok(found) => {
-                self.publication.on_checked(token, found.is_some(), &self.parents, &mut self.errors)
-            }
-            Err(status) => Admission::Refuse(status),
+    fn mark_use(&mut self, ino: InodeId, status: Status) {
+        // A program that has run out of space must be able to continue once it has freed some.
+        if status.errno() == libc::EIO {
+            self.errors.mark(Mark::Use(ino), status);
         }
     }
 
-    fn watch(&mut self, token: Token, job: impl Fn() -> Job, request: &Request) {
-        // These need no open by this process.
-        if let Request::Write { ino, .. } | Request::SetAttributes { ino, .. } = *request
-            && self.parents.writer(ino) == Job::UNKNOWN
-        {
-            self.parents.set_writer(ino, job());
+    /// The directories that a loss of the inode's changes affects directly.
+    fn directories_of(&self, ino: InodeId) -> BTreeSet<InodeId> {
+        if self.parents.is_directory(ino) {
+            return BTreeSet::from([ino]);
         }
+        self.parents.links_of(ino).map(|link| link.entry.directory).collect()
+    }
 
+    pub(super) fn on_request(&mut self, token: Token, thread: u32, request: &Request) {
         let watched = match *request {
             Request::Lookup { parent, ref name } => Watched::Lookup(Entry::new(parent, name)),
             Request::Create { parent, ref name, .. }
             | Request::MakeNode { parent, ref name, .. }
             | Request::Link { parent, ref name, .. } => {
                 self.parents.on_directory_used(parent);
-                Watched::Create(Entry::new(parent, name), job())
+                Watched::Create(Entry::new(parent, name))
             }
             Request::Rename {
                 from_parent, ref from_name, to_parent, ref to_name, mode, ..
@@ -150,16 +107,16 @@ impl Losses {
                 self.parents.on_directory_used(from_parent);
                 self.parents.on_directory_used(to_parent);
                 let from = Entry::new(from_parent, from_name);
-                Watched::Rename { from, to: Entry::new(to_parent, to_name), mode, job: job() }
+                Watched::Rename { from, to: Entry::new(to_parent, to_name), mode }
             }
-            Request::Unlink { parent, ref name }
-            | Request::RemoveDirectory { parent, ref name } => {
-                self.parents.on_directory_used(parent);
-                Watched::Remove(Entry::new(parent, name))
-            }
-            Request::OpenDirectory { ino } => return self.parents.on_directory_used(ino),
-            Request::Open { ino, mode } if mode.write => {
-                return self.parents.set_writer(ino, job());
+            Request::Unlink { parent: ino, .. }
+            | Request::RemoveDirectory { parent: ino, .. }
+            | Request::OpenDirectory { ino } => return self.parents.on_directory_used(ino),
+            Request::Open { ino, mode } if !mode.write && !mode.truncate => {
+                if self.visitors.remove(&thread) == Some(ino) {
+                    return;
+                }
+                Watched::ReadOnlyOpen(ino)
             }
             Request::Sync { ino, handle, directory } => {
                 Watched::Sync { ino, handle, is_directory: directory }
@@ -173,42 +130,64 @@ impl Losses {
         self.requests.insert(token, watched);
     }
 
-    /// Learns from a reply, or replaces it with the error that its request has to report.
-    pub fn on_reply(&mut self, token: Token, reply: &mut Reply, handles: &Handles) {
-        let watched = self.requests.remove(&token);
-        if let Some(Watched::Sync { ino, handle, is_directory }) = watched
-            && let Some(status) = self.report(ino, handle, is_directory, handles)
-        {
-            *reply = Reply::Error(status);
+    /// Called when a thread of the mount looks up an open file; see `fuse/own_mount.rs`.
+    pub(super) fn on_visit(&mut self, thread: u32, ino: InodeId) {
+        if self.errors.has(Mark::Use(ino)) {
+            self.visitors.insert(thread, ino);
         }
-        self.publication.on_reply(token, reply, &self.parents, &mut self.errors);
+    }
 
-        let Some(watched) = watched else { return };
-        match (watched, &*reply) {
+    /// Fails if the request is a create, link or rename that has to report a loss.
+    pub(super) fn admit(&mut self, token: Token) -> Result<(), Status> {
+        if !self.errors.has_ever_lost() {
+            return Ok(());
+        }
+        let watched = self.requests.get(&token).copied();
+        watched.and_then(|watched| self.report_change(watched)).map_or(Ok(()), Err)
+    }
+
+    /// Learns from a reply, or replaces it with the error that its request has to report. Returns
+    /// the handle of a replaced reply, which the kernel will never release.
+    pub fn on_reply(
+        &mut self,
+        token: Token,
+        reply: &mut Reply,
+        handles: &Handles,
+    ) -> Option<Handle> {
+        match (self.requests.remove(&token)?, &*reply) {
+            (Watched::Sync { ino, handle, is_directory }, _) => {
+                *reply = Reply::Error(self.report_sync(ino, handle, is_directory, handles)?);
+            }
+            // Only now, because the open may be the call that discovers the loss of the session.
+            (Watched::ReadOnlyOpen(ino), &Reply::Opened(handle)) => {
+                *reply = Reply::Error(self.report_open(ino)?);
+                return Some(handle);
+            }
+            // It was in flight during the loss, so it is the one that reports it.
+            (watched, Reply::Error(Status::SessionGone | Status::RightLost | Status::Damaged)) => {
+                self.report_change(watched);
+            }
             (Watched::Lookup(entry), Reply::Entry(found)) => self.on_found(entry, found),
-            (Watched::Create(entry, job), Reply::Entry(found) | Reply::Created(_, found)) => {
-                self.on_found(entry, found);
-                self.parents.set_writer(found.ino, job);
+            (Watched::Create(entry), Reply::Entry(found) | Reply::Created(_, found)) => {
                 if found.kind == FileKind::Directory {
                     self.errors.exempt(found.ino, true);
                 } else if found.links > 1 {
-                    self.carry_error(Link { ino: found.ino, entry, is_directory: false });
+                    self.carry_error(Link { ino: found.ino, entry, is_directory: false }, None);
                 }
+                self.on_found(entry, found);
             }
-            (Watched::Rename { from, to, mode, job }, Reply::Done) => {
+            (Watched::Rename { from, to, mode }, Reply::Done) => {
                 let moved = self.parents.take(from);
                 if mode == RenameMode::Exchange
                     && let Some(exchanged) = self.parents.take(to)
                 {
-                    self.on_moved(exchanged, from, job);
+                    self.on_moved(exchanged, from);
                 }
-                if let Some(moved) = moved {
-                    self.on_moved(moved, to, job);
-                }
+                self.on_moved(moved?, to);
             }
-            (Watched::Remove(entry), Reply::Done) => self.parents.on_removed(entry),
             _ => {}
         }
+        None
     }
 
     pub fn on_found(&mut self, entry: Entry, found: &Attributes) {
@@ -216,7 +195,6 @@ impl Losses {
         if is_new {
             self.relinked.push(found.ino);
         }
-        self.publication.on_found(entry, found, &self.parents, &mut self.errors);
     }
 
     /// Continues a directory fsync after its flush of the whole mount.
@@ -236,14 +214,21 @@ impl Losses {
         directory: InodeId,
         result: Result<dfs_client::Reply, Status>,
     ) {
-        let parent = match linked_inode(result) {
-            Ok(Some(found)) => found.parent,
+        let parent = match result {
+            Ok(dfs_client::Reply::Query(
+                QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)),
+            )) if found.links > 0 => found.parent,
             // It was removed, or its creation was lost, which has marked its parent.
-            Ok(None) => ROOT,
+            Ok(_) | Err(Status::NotFound | Status::Stale) => ROOT,
             Err(status) => return calls.reply(token, Reply::Error(status)),
         };
 
         if let Some(status) = self.errors.take(Mark::Ancestors(directory)) {
+            // One that was known to be above the loss may have failed a create already.
+            let is_newly_found = !self.errors.has(Mark::Sync(directory));
+            if is_newly_found {
+                self.mark_use(directory, status);
+            }
             self.errors.mark(Mark::Sync(directory), status);
             if parent == ROOT || parent == directory {
                 self.errors.mark(Mark::Sync(ROOT), status);
@@ -264,39 +249,66 @@ impl Losses {
         calls.call(Continuation::TraceLoss { token, directory }, Call::Query(query));
     }
 
-    /// Marks the directory, and those above it as far as this mount knows them.
-    fn mark_upward(&mut self, mut directory: InodeId, status: Status) {
-        self.errors.mark(Mark::Ancestors(directory), status);
-        self.errors.mark(Mark::Sync(ROOT), status);
-
-        // Outdated links can form a cycle.
-        let mut visited = BTreeSet::new();
-        while visited.insert(directory) {
-            self.errors.mark(Mark::Sync(directory), status);
-            let link = self.parents.links_of(directory).next();
-            directory = link.map_or(ROOT, |link| link.entry.directory);
-        }
-    }
-
-    fn on_moved(&mut self, old: Link, entry: Entry, job: Job) {
+    fn on_moved(&mut self, old: Link, entry: Entry) {
         let link = Link { entry, ..old };
+        self.carry_error(link, Some(old));
         self.parents.insert(link);
-        self.parents.set_writer(link.ino, job);
         self.relinked.push(link.ino);
-        if entry.directory != old.entry.directory {
-            self.carry_error(link);
+    }
+
+    /// Extends an inode's pending fsync error to the directories that a new link puts above it.
+    fn carry_error(&mut self, new: Link, replaced: Option<Link>) {
+        let Some(status) = self.errors.sync_error(new.ino, new.is_directory) else { return };
+
+        let old_links = self.parents.links_of(new.ino).chain(replaced);
+        let old_paths = old_links.flat_map(|link| self.parents.path_to_root(link.entry.directory));
+        let marked_before = BTreeSet::from_iter(old_paths);
+        for &above in self.parents.path_to_root(new.entry.directory).difference(&marked_before) {
+            self.errors.mark(Mark::Sync(above), status);
         }
     }
 
-    /// Extends an inode's unreported loss to the directory of its new link.
-    fn carry_error(&mut self, link: Link) {
-        if let Some(status) = self.errors.sync_error(link.ino, link.is_directory) {
-            self.mark_upward(link.entry.directory, status);
+    /// Takes the errors of all directories that a create, link or rename changes or moves.
+    fn report_change(&mut self, request: Watched) -> Option<Status> {
+        let moved =
+            |entry| self.parents.inode_at(entry).filter(|it| self.parents.is_directory(*it));
+        let directories = match request {
+            Watched::Create(entry) => [Some(entry.directory), None, None, None],
+            Watched::Rename { from, to, mode } => {
+                let exchanged = moved(to).filter(|_| mode == RenameMode::Exchange);
+                [Some(from.directory), Some(to.directory), moved(from), exchanged]
+            }
+            _ => return None,
+        };
+
+        let mut error = None;
+        for directory in directories.into_iter().flatten() {
+            if let Some(status) = self.errors.take(Mark::Use(directory)) {
+                tracing::warn!(
+                    ino = directory.0,
+                    "failing a create or rename once, because changes were lost below a directory; \
+                     locate it with `find -inum`"
+                );
+                error = Some(status);
+            }
         }
+        error
+    }
+
+    /// Takes the error for a read-only open.
+    fn report_open(&mut self, ino: InodeId) -> Option<Status> {
+        let status = self.errors.take(Mark::Use(ino))?;
+        self.visitors.retain(|_, visited| *visited != ino);
+        tracing::warn!(
+            ino = ino.0,
+            "failing an open once, because changes to the file were lost; locate it with \
+             `find -inum`"
+        );
+        Some(status)
     }
 
     /// Takes the error for an fsync.
-    fn report(
+    fn report_sync(
         &mut self,
         ino: InodeId,
         handle: Option<Handle>,
@@ -317,16 +329,5 @@ impl Losses {
 
         let own_error = handle.and_then(|handle| self.errors.take_handle(handle));
         error.or(own_error)
-    }
-}
-
-/// The attributes that an inspection has found, unless the inode has no name.
-fn linked_inode(result: Result<dfs_client::Reply, Status>) -> Result<Option<Attributes>, Status> {
-    match result {
-        Ok(dfs_client::Reply::Query(
-            QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)),
-        )) if found.links > 0 => Ok(Some(found)),
-        Ok(_) | Err(Status::NotFound | Status::Stale) => Ok(None),
-        Err(status) => Err(status),
     }
 }

@@ -10,7 +10,6 @@
 mod appends;
 mod calls;
 mod create_race;
-mod damage;
 pub mod handles;
 mod inheritance;
 mod locks;
@@ -20,7 +19,6 @@ mod owner_only;
 mod parents;
 mod partial_writes;
 mod pending_errors;
-mod publication;
 mod quotas;
 mod ranges;
 mod read_only;
@@ -51,13 +49,12 @@ use crate::fs::requests::{
     Context, DOT_ENTRIES, Handle, Listing, Reply, Request, Token, WriteKind,
 };
 use appends::{Append, Appends};
-use calls::{CallId, Calls, Continuation, Deferred, PendingCreate};
+use calls::{CallId, Calls, Continuation, PendingCreate};
 use handles::Batch;
 use locks::HandleLocks;
 use losses::Losses;
 use opens::{CreateOrigin, Opens, create_op};
 use partial_writes::PartialWrites;
-use publication::Admission;
 use replies::{
     ReplyKind, USAGE_XATTR, attributes_of, linked_attributes, stale_to_not_found, to_reply,
 };
@@ -144,20 +141,8 @@ impl Translator {
     pub fn on_request(&mut self, token: u64, context: Context, request: Request) {
         let token = Token(token);
         self.opens.on_request(context.pid, &request);
-        let admission = self.losses.on_request(token, context, &request);
-        self.admit(token, context, request, admission);
-    }
-
-    fn admit(&mut self, token: Token, context: Context, request: Request, admission: Admission) {
-        match admission {
-            Admission::Start => self.start_when_seen(token, context, request),
-            Admission::Refuse(status) => self.calls.reply(token, Reply::Error(status)),
-            Admission::Check(ino) => {
-                let check =
-                    Continuation::CheckDamage(Deferred { token, context, request, ino }.into());
-                self.calls.call(check, Call::Query(Query::Attributes { ino }));
-            }
-        }
+        self.losses.on_request(token, context.pid, &request);
+        self.start_when_seen(token, context, request);
     }
 
     /// Starts a FLUSH that first commits the file.
@@ -194,31 +179,8 @@ impl Translator {
                 }
                 self.send_result(token, ReplyKind::Attributes, result)
             }
-            Continuation::CheckDamage(deferred) => {
-                let Deferred { token, context, request, .. } = *deferred;
-                let admission = self.losses.on_checked(token, result);
-                self.admit(token, context, request, admission)
-            }
-            Continuation::CheckEmptied { token, directory } => {
-                if let Ok(dfs_client::Reply::Query(QueryReply::Directory { entries, .. })) = result
-                    && entries.is_empty()
-                {
-                    self.losses.publication.on_emptied(token, directory, &mut self.losses.errors);
-                }
-                calls.reply(token, Reply::Done)
-            }
             Continuation::EntryOpReply { token, kind } => {
-                match self.losses.publication.cleaned_directory(token) {
-                    Some(directory) if result.is_ok() => {
-                        let query =
-                            Query::ReadDirectory { ino: directory, after: Cookie(0), limit: 1 };
-                        calls.call(
-                            Continuation::CheckEmptied { token, directory },
-                            Call::Query(query),
-                        );
-                    }
-                    _ => self.send_result(token, kind, result.map_err(stale_to_not_found)),
-                }
+                self.send_result(token, kind, result.map_err(stale_to_not_found))
             }
             Continuation::FindParent { token } => match result.and_then(linked_attributes) {
                 Ok(directory) => calls.query(
@@ -361,8 +323,7 @@ impl Translator {
     }
 
     /// Records the changes lost with a session: the data of `files`, and the directory entries or
-    /// attributes of `others`. Of those, only the `established` ones are known to keep their names.
-    /// Applications see the loss in two ways:
+    /// attributes of `others`. Applications see the loss in two ways:
     ///
     /// - I/O on open handles of `files` fails until they are closed, and so does closing a writable
     ///   one.
@@ -372,12 +333,10 @@ impl Translator {
         &mut self,
         files: &BTreeSet<InodeId>,
         others: &BTreeSet<InodeId>,
-        established: &BTreeSet<InodeId>,
         is_writable: impl Fn(Handle) -> bool,
     ) {
-        let may_be_missing = |ino| others.contains(&ino) && !established.contains(&ino);
         for &ino in files.union(others) {
-            self.losses.record_among(ino, Status::SessionGone, may_be_missing);
+            self.losses.record(ino, Status::SessionGone);
         }
         for (handle, _) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
             self.locks.fence(handle, is_writable(handle));
@@ -392,7 +351,7 @@ impl Translator {
         status: Status,
         is_writable: impl Fn(Handle) -> bool,
     ) {
-        self.losses.record_in_directories(ino, status);
+        self.losses.record_except_fsync(ino, status);
         self.lost_stores.insert(ino);
         self.fail_closes(ino, status, is_writable);
     }
@@ -427,7 +386,6 @@ impl Translator {
     pub(crate) fn traced_inode(&self, id: u64) -> Option<InodeId> {
         match self.calls.continuation(CallId(id))? {
             Continuation::TraceLoss { directory, .. } => Some(*directory),
-            Continuation::CheckDamage(deferred) => Some(deferred.ino),
             _ => None,
         }
     }
@@ -443,10 +401,7 @@ impl Translator {
     /// Starts a writeback of mapped pages that writes only the modified ranges.
     pub(crate) fn write_back(&mut self, token: Token, handle: Handle, writeback: Writeback) {
         match self.check_handle(handle, writeback.ino) {
-            Ok(()) => {
-                self.losses.publication.on_written(writeback.ino);
-                self.parts.begin(&mut self.calls, token, writeback)
-            }
+            Ok(()) => self.parts.begin(&mut self.calls, token, writeback),
             Err(status) => self.calls.reply(token, Reply::Error(status)),
         }
     }
@@ -547,7 +502,9 @@ impl Translator {
     pub fn poll_effect(&mut self) -> Option<Effect> {
         let mut effect = self.calls.poll_effect()?;
         if let Effect::Reply { token, reply } = &mut effect {
-            self.losses.on_reply(Token(*token), reply, &self.opens.handles);
+            if let Some(handle) = self.losses.on_reply(Token(*token), reply, &self.opens.handles) {
+                self.discard_handle(handle);
+            }
             self.subtrees.rename_guard.on_reply(Token(*token));
         }
         Some(effect)
@@ -572,7 +529,6 @@ impl Translator {
     pub fn check_invariants(&self) {
         self.opens.handles.check_invariants();
         self.losses.parents.check_invariants();
-        self.losses.publication.damage.check_invariants();
     }
 
     /// Takes or promotes a snapshot for an ordinary `mkdir` or `rename`; see `subtrees`.
@@ -617,6 +573,7 @@ impl Translator {
     }
 
     fn start(&mut self, token: Token, context: Context, request: Request) -> Result<(), Status> {
+        self.losses.admit(token)?;
         if self.subtrees.handle(&mut self.calls, &self.snapshots, token, context, &request)? {
             return Ok(());
         }
@@ -636,6 +593,9 @@ impl Translator {
             Request::LookupNumber { ino } => {
                 // The mount's own threads must find an open file even if it is unlinked.
                 let is_open = self.opens.handles.is_inode_open(ino);
+                if is_open {
+                    self.losses.on_visit(context.pid, ino);
+                }
                 let kind = if is_open { ReplyKind::Entry } else { ReplyKind::LookupByNumber };
                 self.calls.query(token, kind, Query::Attributes { ino })
             }

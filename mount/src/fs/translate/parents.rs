@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use dfs_proto::internal::IdMap;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 
-use crate::fs::ledger::{Entry, Job, Link};
+use crate::fs::ledger::{Entry, Link};
 
 /// Maximum number of remembered hard links per file.
 const KNOWN_LINKS_MAX: usize = 256;
@@ -17,8 +17,6 @@ pub(super) const UNKNOWN: InodeId = InodeId(0);
 struct Inode {
     /// Most inodes have no other link, and need no search.
     link: Link,
-    /// The job that has last created or moved the inode, or opened it for writing.
-    writer: Job,
     has_further_links: bool,
 }
 
@@ -71,24 +69,14 @@ impl Parents {
         self.links_of(ino).find(|link| link.entry.name_hash != 0)
     }
 
-    /// The link, followed by those above it.
-    pub fn path_from(&self, first: Link) -> impl Iterator<Item = Link> {
+    /// The directory, the root, and those between them as far as they are known.
+    pub fn path_to_root(&self, mut directory: InodeId) -> BTreeSet<InodeId> {
         // Outdated links can form a cycle.
-        let mut visited = BTreeSet::new();
-        std::iter::successors(Some(first), |link| self.named_link(link.entry.directory))
-            .take_while(move |link| visited.insert(link.ino))
-    }
-
-    pub fn writer(&self, ino: InodeId) -> Job {
-        self.inodes.get(&ino).map_or(Job::UNKNOWN, |inode| inode.writer)
-    }
-
-    pub fn set_writer(&mut self, ino: InodeId, job: Job) {
-        self.inodes.entry(ino).and_modify(|inode| inode.writer = job);
-    }
-
-    pub fn on_removed(&mut self, entry: Entry) {
-        self.by_entry.remove(&entry);
+        let mut path = BTreeSet::from([ROOT]);
+        while path.insert(directory) {
+            directory = self.links_of(directory).next().map_or(ROOT, |link| link.entry.directory);
+        }
+        path
     }
 
     pub fn is_directory(&self, ino: InodeId) -> bool {
@@ -106,7 +94,6 @@ impl Parents {
             return false;
         }
 
-        let writer = self.writer(ino);
         let is_directory = found.kind == FileKind::Directory;
         if is_directory || found.links <= 1 {
             self.remove_inode(ino);
@@ -115,9 +102,6 @@ impl Parents {
             return self.add(Link { ino, entry, is_directory });
         }
         self.insert(Link { ino, entry, is_directory });
-        if writer != Job::UNKNOWN {
-            self.set_writer(ino, writer);
-        }
         true
     }
 
@@ -192,7 +176,7 @@ impl Parents {
                 self.further_links.insert(link)
             }
             None => {
-                let inode = Inode { link, writer: Job::UNKNOWN, has_further_links: false };
+                let inode = Inode { link, has_further_links: false };
                 self.inodes.insert(link.ino, inode).is_none()
             }
         };

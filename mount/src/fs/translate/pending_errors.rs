@@ -9,14 +9,18 @@ use dfs_proto::types::{InodeId, ROOT};
 use crate::fs::ledger::{Key, Mark, Record};
 use crate::fs::requests::Handle;
 
-/// Maximum number of marks. Many are never taken, because nobody syncs their file again.
+/// Maximum number of marks in each table. Many are never taken, because nobody syncs or opens their
+/// file again.
 const MARKS_MAX: usize = 1 << 17;
 /// The cause of a loss whose own was not kept.
-pub(super) const SOME_LOSS: Status = Status::SessionGone;
+const SOME_LOSS: Status = Status::SessionGone;
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingErrors {
+    /// The marks that concern fsync.
     marks: BTreeMap<Mark, Status>,
+    /// Those of kind [`Mark::Use`], which must not displace them.
+    uses: BTreeMap<Mark, Status>,
     /// The descriptors that were open when another one took their inode's error.
     handles: BTreeMap<Handle, Status>,
     /// Set by a loss in an unknown directory. All directories then count as marked.
@@ -33,21 +37,22 @@ pub(crate) struct PendingErrors {
 impl PendingErrors {
     pub fn mark(&mut self, mark: Mark, status: Status) {
         self.has_ever_lost = true;
-        self.marks.insert(mark, status);
         self.changed.extend([Key::History, mark.key()]);
-        if self.marks.len() <= MARKS_MAX {
+        let table = self.table_of(mark);
+        table.insert(mark, status);
+        if table.len() <= MARKS_MAX {
             return;
         }
 
         // Low inode numbers go first, so that files created from now on are spared.
-        let (evicted, status) = self.marks.pop_first().expect("there are too many marks");
+        let (evicted, status) = table.pop_first().expect("there are too many marks");
         self.changed.insert(evicted.key());
         match evicted {
             Mark::Sync(ino) => {
                 self.evicted_up_to = self.evicted_up_to.max(ino.0);
                 self.exempt.remove(&ino);
             }
-            Mark::NewEntry(_) => {}
+            Mark::Use(_) => {}
             Mark::Ancestors(_) => self.mark_all_directories(status),
         }
     }
@@ -87,11 +92,11 @@ impl PendingErrors {
     }
 
     pub fn has(&self, mark: Mark) -> bool {
-        self.marks.contains_key(&mark)
+        self.marks.contains_key(&mark) || self.uses.contains_key(&mark)
     }
 
     pub fn take(&mut self, mark: Mark) -> Option<Status> {
-        let status = self.marks.remove(&mark)?;
+        let status = self.table_of(mark).remove(&mark)?;
         self.changed.insert(mark.key());
         Some(status)
     }
@@ -137,15 +142,15 @@ impl PendingErrors {
     }
 
     pub fn keys(&self) -> impl Iterator<Item = Key> {
-        self.marks.keys().map(|mark| mark.key())
+        self.marks.keys().chain(self.uses.keys()).map(|mark| mark.key())
     }
 
     /// The record that the ledger should have.
     pub fn describe(&self, key: Key) -> Option<Record> {
-        let marked = |mark| self.marks.contains_key(&mark).then_some(Record::Mark(mark));
+        let marked = |mark| self.has(mark).then_some(Record::Mark(mark));
         match key {
             Key::Inode(ino) => marked(Mark::Sync(ino)),
-            Key::Directory(mark) => marked(mark),
+            Key::Mark(mark) => marked(mark),
             Key::UNPLACED if self.unplaced.is_some() => Some(Record::UNPLACED),
             Key::History if self.has_ever_lost => {
                 Some(Record::History { evicted_up_to: self.evicted_up_to })
@@ -180,6 +185,13 @@ impl PendingErrors {
         self.sync_error(ROOT, true)
     }
 
+    fn table_of(&mut self, mark: Mark) -> &mut BTreeMap<Mark, Status> {
+        match mark {
+            Mark::Use(_) => &mut self.uses,
+            Mark::Sync(_) | Mark::Ancestors(_) => &mut self.marks,
+        }
+    }
+
     fn presumed_error(&self, ino: InodeId, is_directory: bool) -> Option<Status> {
         if self.exempt.contains(&ino) {
             return None;
@@ -201,8 +213,10 @@ mod tests {
         let lost = (1..=MARKS_MAX as u64 + 2).map(InodeId);
         for ino in lost.clone() {
             errors.mark(Mark::Sync(ino), Status::RightLost);
-            assert_eq!(errors.marks.len(), MARKS_MAX.min(ino.0 as usize));
+            errors.mark(Mark::Use(ino), Status::RightLost);
+            assert_eq!([errors.marks.len(), errors.uses.len()], [MARKS_MAX.min(ino.0 as usize); 2]);
         }
+        assert_eq!([2, 3].map(|ino| errors.has(Mark::Use(InodeId(ino)))), [false, true]);
 
         let mut successor = PendingErrors::default();
         successor.inherit(errors.describe(Key::History).unwrap());

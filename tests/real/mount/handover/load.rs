@@ -2,7 +2,7 @@
 //! `DFS_ROUNDS` sets how often.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
@@ -229,7 +229,10 @@ fn run_under_load(default_rounds: u64, kills: bool) {
     let other = Mount::new(&setup.cluster);
     for name in ["written", "mapped", "log"] {
         let remote = fs::read(other.path().join("volume").join(name)).unwrap();
-        assert!(remote == fs::read(volume.join(name)).unwrap(), "the mounts disagree on {name}");
+        // A read-only open would report the losses that the writers have recovered from.
+        let mut local = Vec::new();
+        open(volume.join(name)).unwrap().read_to_end(&mut local).unwrap();
+        assert!(remote == local, "the mounts disagree on {name}");
         assert!(name != "log" || remote == log_bytes(0, remote.len() as u64));
     }
 }

@@ -74,7 +74,9 @@ fn lost_stores_are_reported_by_sync_and_the_log() {
             drop(mapping);
             let names_file = || new.log_text().contains(&format!("ino={ino}"));
             wait_until(TIMEOUT, "the log names the file", names_file);
-            let file = File::open(new.path().join(is_unmapped_first.to_string())).unwrap();
+            let path = new.path().join(is_unmapped_first.to_string());
+            assert_eq!(errno(File::open(&path).map(drop)), libc::EIO);
+            let file = File::open(&path).unwrap();
             assert_eq!(read(&file, 3).unwrap(), b"old");
             assert_eq!(errno(file.sync_all()), libc::EIO);
             assert_eq!(errno(File::open(new.path()).unwrap().sync_all()), libc::EIO);
@@ -130,6 +132,7 @@ fn lost_write_is_reported_by_close_fsync_sync_and_the_log() {
         assert_eq!(nix::unistd::close(writer), Err(Errno::EIO));
         assert_eq!(nix::unistd::close(reader), Ok(()));
         let _fourth = replace(&cluster, &old);
+        assert_eq!(errno(File::open(&path).map(drop)), libc::EIO);
         let sync = || File::open(&path).unwrap().sync_all();
         assert_eq!(errno(sync()), libc::EIO);
         sync().unwrap();
