@@ -86,4 +86,51 @@ recover "$new"
 echo "== new to old after a crash, and back"
 recover "$old"
 replace "$new"
+
+# switch PROGRAMS: starts a mount process, and takes none of the errors that it inherits.
+switch() { start "mount-$((++step))" "$1/dfs-mount" --foreground --replace "$point"; }
+
+# lose PROGRAMS NAME: crashes with a buffered write in NAME/part, and recovers with these programs.
+lose() {
+    mkdir -p "$point/$2/part"
+    touch "$point/$2/part/data"
+    # On a busy machine, the mount can commit the write before it is killed.
+    for _ in {1..10}; do
+        sync "$point"
+        seq 100 | dd of="$point/$2/part/data" bs=8 status=none
+        kill -KILL "$pid"
+        wait "$pid" 2>/dev/null || true
+        switch "$1"
+        ! grep -q 'may be lost' "$work/mount-$step.log" || return 0
+    done
+    fail "nothing was lost"
+}
+
+fails_once() {
+    ! "$@" 2>/dev/null || fail "$* has not reported the loss"
+    "$@" || fail "$* has failed twice"
+}
+
+# Older releases do not record the directories above a loss.
+if [[ $("$old/dfs-mount" --version) != *\ 0.[1-6].* ]]; then
+    echo "== pending reports, old to new"
+    switch "$old"
+    lose "$old" up
+    switch "$new"
+    fails_once cat "$point/up/part/data"
+    fails_once touch "$point/up/marker"
+    fails_once sync "$point/up"
+    fails_once sync "$point"
+
+    echo "== pending reports, new to old and back"
+    lose "$new" down
+    switch "$old"
+    fails_once touch "$point/down/marker"
+    fails_once sync "$point/down"
+    fails_once touch "$point/up/part/marker"
+    switch "$new"
+    fails_once cat "$point/down/part/data"
+    fails_once touch "$point/down/part/marker"
+    fails_once sync "$point"
+fi
 echo "passed"

@@ -9,6 +9,7 @@ mod deadlock;
 mod handover;
 mod lifecycle;
 mod logging;
+mod long_lived;
 mod model;
 mod options;
 mod outages;
