@@ -108,7 +108,7 @@ lose() {
 
 fails_once() {
     ! "$@" 2>/dev/null || fail "$* has not reported the loss"
-    "$@" || fail "$* has failed twice"
+    "$@" >/dev/null || fail "$* has failed twice"
 }
 
 # Older releases do not record the directories above a loss.
