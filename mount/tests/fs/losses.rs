@@ -254,3 +254,24 @@ fn fsync_error_follows_a_rename_into_new_directories() {
         assert!(!create_fails(world, done));
     }
 }
+
+/// As in backups with `cp -al`, which never sync the file itself.
+#[test]
+fn fsync_error_follows_links_until_a_directory_has_reported_it() {
+    let world = &mut caching_world(1);
+    let [job, a, b, c] =
+        ["job", "a", "b", "c"].map(|name| make(world, ROOT, name, NewKind::Directory));
+    let ino = buffer_write(world, job);
+    world.lose_session();
+    let link = |world: &mut World, parent| {
+        let reply = world.call(Request::Link { ino, parent, name: "f".into() });
+        assert!(matches!(reply, Reply::Entry(_)), "{reply:?}");
+    };
+
+    link(world, a);
+    link(world, b);
+    assert_eq!([b, b].map(|ino| sync_fails(world, ino)), [true, false]);
+
+    link(world, c);
+    assert_eq!([c, a, job].map(|ino| sync_fails(world, ino)), [false, true, true]);
+}

@@ -263,9 +263,8 @@ impl Losses {
         let old_links = self.parents.links_of(new.ino).chain(replaced);
         let old_paths = old_links.flat_map(|link| self.parents.path_to_root(link.entry.directory));
         let marked_before = BTreeSet::from_iter(old_paths);
-        for &above in self.parents.path_to_root(new.entry.directory).difference(&marked_before) {
-            self.errors.mark(Mark::Sync(above), status);
-        }
+        let above = self.parents.path_to_root(new.entry.directory);
+        self.errors.carry(new.ino, status, above.difference(&marked_before).copied().collect());
     }
 
     /// Takes the errors of all directories that a create, link or rename changes or moves.

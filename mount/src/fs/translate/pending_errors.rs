@@ -29,6 +29,8 @@ pub(crate) struct PendingErrors {
     evicted_up_to: u64,
     /// The exceptions to these two rules, which have reported the error or are newer than it.
     exempt: BTreeSet<InodeId>,
+    /// The directories that last got an inode's fsync error because it was moved or linked there.
+    carried: BTreeMap<InodeId, Vec<InodeId>>,
     has_ever_lost: bool,
     /// The ledger's records that are out of date.
     changed: BTreeSet<Key>,
@@ -38,6 +40,10 @@ impl PendingErrors {
     pub fn mark(&mut self, mark: Mark, status: Status) {
         self.has_ever_lost = true;
         self.changed.extend([Key::History, mark.key()]);
+        if let Mark::Sync(ino) = mark {
+            self.carried.remove(&ino);
+        }
+
         let table = self.table_of(mark);
         table.insert(mark, status);
         if table.len() <= MARKS_MAX {
@@ -55,6 +61,22 @@ impl PendingErrors {
             Mark::Use(_) => {}
             Mark::Ancestors(_) => self.mark_all_directories(status),
         }
+    }
+
+    /// Extends the inode's fsync error to directories that are newly above it. That ends once such a
+    /// directory has reported it, because the inode itself may never be synced.
+    pub fn carry(&mut self, ino: InodeId, status: Status, directories: Vec<InodeId>) {
+        let mut earlier = self.carried.get(&ino).into_iter().flatten();
+        let is_reported = earlier.any(|directory| !self.has(Mark::Sync(*directory)));
+        if is_reported || directories.is_empty() {
+            return;
+        }
+
+        directories.iter().for_each(|directory| self.mark(Mark::Sync(*directory), status));
+        if self.carried.len() == MARKS_MAX {
+            self.carried.pop_first();
+        }
+        self.carried.insert(ino, directories);
     }
 
     pub fn mark_all_directories(&mut self, status: Status) {
