@@ -272,7 +272,8 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
     }
 
     assert!(!failed.contains(&Probe::SyncDirectory(quiet)) && !failed_descriptors.contains(&quiet));
-    assert!(!failed.contains(&Probe::Publish(quiet)));
+    // A change that is in progress when the session ends fails wherever it is.
+    assert!(!failed.contains(&Probe::Publish(quiet)) || probes[0] == Probe::Publish(quiet));
     for probe in probes.into_iter().chain([Probe::Publish(archive)]) {
         assert!(!scene.fails(probe), "{probe:?} has nothing to report");
     }

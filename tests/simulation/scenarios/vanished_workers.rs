@@ -239,6 +239,7 @@ fn committed_task_is_complete_and_free_for_others() {
             let file = kernel.open(mapped, libc::O_RDWR).await.unwrap();
             kernel.write(file, WriteAt::Offset(0), Bytes::from("old")).await.unwrap();
             kernel.store(kernel.map(file).await.unwrap(), 0, b"new").await.unwrap();
+            kernel.leave_open(file);
         });
 
         scene.rename(scene.worker, (ROOT, name("attempt")), (scene.top, name("task")));

@@ -234,7 +234,8 @@ fn a_mount_keeps_its_locks_while_a_write_is_stalled_in_its_kernel() {
                 for _ in 0..8 {
                     kernel.write(file, WriteAt::Offset(0), "1".into()).await?;
                 }
-                kernel.load(mapping, 0..PAGE).await?;
+                // The unlock makes the mount keep the delegation even when it is idle.
+                locked(&kernel, file, kernel.store(mapping, 1, b"2")).await?;
                 kernel.block_inode(ino, stall).await;
                 Ok(())
             };
