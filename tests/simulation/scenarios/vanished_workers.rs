@@ -8,17 +8,17 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_client::Call;
+use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode};
 use dfs_proto::random::Random;
-use dfs_proto::types::{InodeId, Name, ROOT};
+use dfs_proto::types::{ByteRange, InodeId, Name, ROOT};
 use dfs_proto::wire::internal::LOCK_DELEGATION_KEY;
 use dfs_proto::wire::namespace::{LockWait, NewKind, Op, Query, RenameMode, WriteAt};
 
 use super::patience::{flock, quiet_plan, stat};
 use crate::calls::{create, name, read, rename, write};
-use crate::kernel::Linux;
+use crate::kernel::{Linux, PAGE};
 use crate::plan::{Fault, LEADER, Plan};
 use crate::run::Run;
 use crate::with_seeds;
@@ -269,27 +269,40 @@ fn durable_mount_keeps_nothing_to_itself() {
 
 #[test]
 fn durable_mount_commits_stores_after_the_last_close() {
-    const SIZE: usize = 40_000;
-    with_seeds(4, |seed| {
+    with_seeds(6, |seed| {
         let mut scene = Scene::new(seed, true);
         scene.run.world.mount(scene.worker).set_linux(Linux::V6_18);
         let ino = scene.make((scene.top, name("output")), NewKind::File);
-        scene.run.program(scene.worker, async move |kernel| {
+
+        // Each page that is stored into needs a writeback of its own.
+        let size = [1, 10, 1000][seed as usize % 3] * 2 * PAGE;
+        let offsets = move || (0..size).step_by(2 * PAGE as usize);
+        let mapping = scene.run.program(scene.worker, async move |kernel| {
             let file = kernel.open(ino, libc::O_RDWR).await.unwrap();
             // The first writes may be needed to acquire the delegation.
             for _ in 0..4 {
-                kernel.write(file, WriteAt::Offset(0), vec![1; SIZE].into()).await.unwrap();
+                kernel
+                    .write(file, WriteAt::Offset(0), vec![1; size as usize].into())
+                    .await
+                    .unwrap();
             }
             let mapping = kernel.map(file).await.unwrap();
             kernel.flush(file).await.unwrap();
 
-            kernel.store(mapping, 0, &[2; SIZE]).await.unwrap();
-            kernel.unmap(mapping).await;
+            for at in offsets() {
+                kernel.store(mapping, at, &[2]).await.unwrap();
+            }
+            mapping
         });
 
+        scene.run.program(scene.worker, async move |kernel| kernel.unmap(mapping).await);
         scene.run.world.kill(scene.worker, Death::PowerLoss);
+
         scene.run.run_for(100 * SECOND);
-        assert!(read(&mut scene.run, scene.other, ino) == vec![2; SIZE]);
+        let mut expected = vec![1; size as usize];
+        offsets().for_each(|at| expected[at as usize] = 2);
+        let read = Call::Read { ino, range: ByteRange { offset: 0, length: size } };
+        assert!(matches!(scene.run.call_ok(scene.other, read), Reply::Bytes(it) if it == expected));
     });
 }
 

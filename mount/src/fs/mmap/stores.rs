@@ -62,8 +62,9 @@ impl Mappings {
             ino,
             handle,
             bytes: offset..offset + bytes.len() as u64,
+            sync,
             // A durable mount commits at each close, but there may be no further one.
-            sync: sync || (facts.is_durable && may_follow_close),
+            needs_commit: facts.is_durable && may_follow_close,
             is_unawaited: facts.queues_writebacks && may_follow_close,
             changes: parts.clone(),
             parts,
@@ -179,6 +180,10 @@ impl Mappings {
         {
             tracing::debug!(%ino, token, %status, "retrying a writeback of mapped pages");
             return self.writebacks.retry(token, facts.now + limits::CLIENT_BACKOFF_MAX, status);
+        }
+
+        if result.is_ok() && self.writebacks.continue_as_commit(token) {
+            return self.on_progress(facts.now);
         }
 
         let writeback = self.writebacks.remove(token);

@@ -82,6 +82,8 @@ pub(super) struct QueuedWriteback {
     pub handle: Handle,
     pub bytes: Range<u64>,
     pub sync: bool,
+    /// Whether `munmap` must wait for its commit; see [`WritebackQueue::continue_as_commit`].
+    pub needs_commit: bool,
     /// Whether its program can exit even while it is attached.
     pub is_unawaited: bool,
     pub changes: Vec<Diff>,
@@ -310,6 +312,29 @@ impl WritebackQueue {
         self.get_mut(token).parts = parts;
     }
 
+    /// Called when the writeback's stores are written. Returns whether it must sync the file before
+    /// its reply, in which case that is its next step.
+    ///
+    /// `munmap` waits for a file's pages in ascending order. So a later page that has yet to be
+    /// written can sync for this one too, and scattered pages share a few commits.
+    pub(super) fn continue_as_commit(&mut self, token: u64) -> bool {
+        let written = self.get(token).expect("the writeback is queued");
+        let is_pending = |it: &QueuedWriteback| it.needs_commit && !it.state.is_detached();
+        let mut others = self.files[&written.ino].by_token.values().rev();
+        if !is_pending(written)
+            || others.any(|it| is_pending(it) && it.bytes.start >= written.bytes.end)
+        {
+            return false;
+        }
+
+        self.stop(token).failure = None;
+        let writeback = self.get_mut(token);
+        (writeback.needs_commit, writeback.sync) = (false, true);
+        writeback.changes.clear();
+        writeback.parts.clear();
+        true
+    }
+
     /// Repeats the writeback at `at`. A timeout stalls the file at once.
     pub(super) fn retry(&mut self, token: u64, at: Time, status: Status) {
         let file = self.stop(token);
@@ -409,6 +434,7 @@ mod tests {
             handle,
             bytes,
             sync: false,
+            needs_commit: false,
             is_unawaited: false,
             changes: parts.clone(),
             parts,
@@ -436,6 +462,25 @@ mod tests {
             add(&mut queue, 100, 6, 0..1);
             assert_eq!(steps(&mut queue), [(100, Step::Write)]);
         }
+    }
+
+    #[test]
+    fn only_the_highest_unwritten_page_syncs() {
+        let mut queue = WritebackQueue::new(20);
+        for token in 0..3 {
+            add(&mut queue, token, 5, token * 10..token * 10 + 1);
+            queue.get_mut(token).needs_commit = true;
+        }
+        assert_eq!(steps(&mut queue).len(), 3);
+
+        assert!(!queue.continue_as_commit(0));
+        queue.remove(0);
+        assert!(queue.continue_as_commit(2));
+        assert_eq!(steps(&mut queue), [(2, Step::Write)]);
+        assert!(queue.get(2).is_some_and(|it| it.sync && it.parts.is_empty()));
+
+        assert!(queue.continue_as_commit(1), "that sync may have missed these stores");
+        assert!(!queue.continue_as_commit(2));
     }
 
     #[test]
