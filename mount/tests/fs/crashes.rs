@@ -242,3 +242,24 @@ fn loss_in_an_unknown_directory_is_reported_in_all() {
         assert_eq!([ino, ino].map(|ino| sync_fails(world, ino)), [true, false], "{ino}");
     }
 }
+
+#[test]
+fn directories_above_an_inherited_working_directory_report_each_loss() {
+    let world = &mut caching_world(1);
+    let jobs = make(world, ROOT, "jobs", NewKind::Directory);
+    let out = make(world, jobs, "out", NewKind::Directory);
+    let part = make(world, out, "part", NewKind::Directory);
+    assert!(!sync_fails(world, ROOT));
+    world.crash();
+
+    for round in 0..2 {
+        let deep = make(world, part, &format!("deep-{round}"), NewKind::Directory);
+        buffer_write(world, deep);
+        world.crash();
+
+        for is_first in [true, false] {
+            assert_eq!([jobs, out, part].map(|ino| create_fails(world, ino)), [is_first; 3]);
+        }
+        assert!(!create_fails(world, ROOT));
+    }
+}

@@ -275,3 +275,20 @@ fn fsync_error_follows_links_until_a_directory_has_reported_it() {
     link(world, c);
     assert_eq!([c, a, job].map(|ino| sync_fails(world, ino)), [false, true, true]);
 }
+
+#[test]
+fn fsync_error_follows_a_directory_that_another_mount_has_moved() {
+    let world = &mut caching_world(2);
+    let [job, done] = ["job", "done"].map(|name| make(world, ROOT, name, NewKind::Directory));
+    buffer_write(world, job);
+    world.lose_session();
+    assert!(!sync_fails(world, done));
+
+    let rename = rename_with((ROOT, "job"), (done, "job"), RenameMode::Replace);
+    assert_eq!(world.call_as(1, USER, rename), Reply::Done);
+
+    for is_first in [true, false] {
+        world.call(Request::Lookup { parent: done, name: "job".into() });
+        assert_eq!(sync_fails(world, done), is_first);
+    }
+}

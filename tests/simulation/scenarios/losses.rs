@@ -8,7 +8,7 @@
 //! After that, the errors end: nothing fails twice, and nothing fails in a directory without
 //! changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -220,7 +220,6 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
         Change { file, directory, name: name(&text), size_and_mode: Some((0, 0o755)) }
     });
     assert!(!scene.fails(Probe::SyncDirectory(top)));
-    let paths = BTreeMap::from(busy.map(|ino| (ino, scene.path_to_root(ino))));
     let descriptors = directories
         .map(|ino| scene.program(async move |kernel| kernel.open_directory(ino).await.unwrap()));
 
@@ -242,12 +241,19 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
 
     // The first probe usually starts before the mount knows of the loss.
     let mut probes = Vec::from(directories.map(Probe::SyncDirectory));
-    probes.extend([top, a, b, quiet, below_a, below_b].map(Probe::Publish));
+    probes.extend([top, a, b, archive, quiet, below_a, below_b].map(Probe::Publish));
     probes.extend(changes.iter().flat_map(|it| [Probe::SyncFile(it.file), Probe::Read(it.file)]));
     probes.sort_by_cached_key(|_| scene.random.next());
-    let failed = BTreeSet::from_iter(probes.iter().copied().filter(|probe| scene.fails(*probe)));
-    // Only a directory fsync asks the cluster where another client has moved a directory.
-    let has_archive_failed = scene.fails(Probe::Publish(archive));
+    let (mut failed, mut interrupted) = (BTreeSet::new(), None);
+    for &probe in &probes {
+        let session = scene.run.world.session_of(scene.worker);
+        if scene.fails(probe) {
+            failed.insert(probe);
+        }
+        if scene.run.world.session_of(scene.worker) != session {
+            interrupted = Some(probe);
+        }
+    }
     let mut failed_descriptors = BTreeSet::new();
     for (ino, open) in directories.into_iter().zip(descriptors) {
         if scene.program(async move |kernel| kernel.sync_and_close(open).await).is_err() {
@@ -260,21 +266,18 @@ fn run_round(scene: &mut Scene, round: usize) -> usize {
         for ino in scene.path_to_root(change.directory) {
             assert!(failed.contains(&Probe::SyncDirectory(ino)), "sync of {ino} hides {change:?}");
             assert!(failed_descriptors.contains(&ino), "a descriptor of {ino} hides {change:?}");
+            let has_refused = failed.contains(&Probe::Publish(ino));
+            assert!(has_refused || ino == ROOT, "{ino} publishes {change:?}");
         }
         assert!(failed.contains(&Probe::SyncFile(change.file)), "fsync hides {change:?}");
         let exists = scene.run.namespace().attributes(change.file).is_ok();
         assert!(failed.contains(&Probe::Read(change.file)) || !exists, "open hides {change:?}");
-        for &ino in paths[&change.directory].iter().filter(|ino| **ino != ROOT) {
-            assert!(failed.contains(&Probe::Publish(ino)), "{ino} publishes {change:?}");
-        }
-        let is_archived = scene.path_to_root(change.directory).contains(&archive);
-        assert!(has_archive_failed || !is_archived, "the archive publishes {change:?}");
     }
 
     assert!(!failed.contains(&Probe::SyncDirectory(quiet)) && !failed_descriptors.contains(&quiet));
     // A change that is in progress when the session ends fails wherever it is.
-    assert!(!failed.contains(&Probe::Publish(quiet)) || probes[0] == Probe::Publish(quiet));
-    for probe in probes.into_iter().chain([Probe::Publish(archive)]) {
+    assert!(!failed.contains(&Probe::Publish(quiet)) || interrupted == Some(Probe::Publish(quiet)));
+    for probe in probes {
         assert!(!scene.fails(probe), "{probe:?} has nothing to report");
     }
     scene.make_directory(ROOT, &format!("{round}-next"));

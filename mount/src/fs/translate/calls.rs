@@ -146,7 +146,7 @@ pub(super) enum SubtreeStep {
     Mark(InodeId),
 }
 
-/// A request that waits for the attributes of `ino`; see `inheritance`.
+/// A request that waits for the attributes of `ino`; see `inheritance` and `losses`.
 #[derive(Debug)]
 pub(super) struct Deferred {
     pub token: Token,
@@ -177,6 +177,8 @@ pub(super) enum Continuation {
         token: Token,
         directory: InodeId,
     },
+    /// Likewise, for a create, link or rename that has yet to start.
+    TraceBeforeChange(Box<Deferred>),
     /// Reply to a GETATTR. If it fails with `ESTALE`, record the thread: the GETATTR may be part of
     /// an open, which the kernel retries only once; see `create_race`.
     Attributes {
@@ -343,7 +345,7 @@ impl Continuation {
             }
             ClearSetgid { then } => then.0.token(),
             Subtree(call) => Some(call.token),
-            Inspect(deferred) => Some(deferred.token),
+            Inspect(deferred) | TraceBeforeChange(deferred) => Some(deferred.token),
             LookUpSnapdir(lookup) => Some(lookup.token),
             PromoteSnapshot(promotion) => Some(promotion.token),
             Background | Unlock => None,

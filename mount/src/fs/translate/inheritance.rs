@@ -78,8 +78,8 @@ impl Translator {
             let deferred = Box::new(Deferred { token, context, request, ino });
             self.calls
                 .call(Continuation::Inspect(deferred), Call::Query(Query::Attributes { ino }));
-        } else if let Err(status) = self.start(token, context, request) {
-            self.calls.reply(token, Reply::Error(status));
+        } else {
+            self.start_when_traced(token, context, request);
         }
     }
 

@@ -9,6 +9,10 @@
 //! - [`Mark::Use`] is for programs that never sync. It fails a call with which they could publish
 //!   an incomplete result: a create, link or rename, or the read-only open with which they would
 //!   copy a file that they could not rename.
+//!
+//! The mount may not know all directories above a loss, because an earlier process has looked them
+//! up or another mount has moved them. So a call that could take a directory's mark first *traces*
+//! the marked directories to the root, by asking the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,6 +49,8 @@ pub(crate) struct Losses {
     requests: IdMap<Token, Watched>,
     /// The mount's own threads that are visiting a marked file. Their opens must not take its mark.
     visitors: BTreeMap<u32, InodeId>,
+    /// The directories of changes that failed during the loss, which the trace must not mark again.
+    reported_early: BTreeSet<InodeId>,
 }
 
 impl Losses {
@@ -137,6 +143,13 @@ impl Losses {
         }
     }
 
+    /// A directory to trace before the request starts, if that is a create, link or rename.
+    pub(super) fn untraced_before(&self, token: Token) -> Option<InodeId> {
+        let directory = self.errors.next_untraced()?;
+        let watched = self.requests.get(&token)?;
+        matches!(watched, Watched::Create(_) | Watched::Rename { .. }).then_some(directory)
+    }
+
     /// Fails if the request is a create, link or rename that has to report a loss.
     pub(super) fn admit(&mut self, token: Token) -> Result<(), Status> {
         if !self.errors.has_ever_lost() {
@@ -191,6 +204,11 @@ impl Losses {
     }
 
     pub fn on_found(&mut self, entry: Entry, found: &Attributes) {
+        // Another mount may have moved it. A file could instead be back where a lost rename began.
+        if found.kind == FileKind::Directory && self.parents.named_link(found.ino).is_some() {
+            self.carry_error(Link { ino: found.ino, entry, is_directory: true }, None);
+        }
+
         let is_new = self.parents.on_found(entry, found);
         if is_new {
             self.relinked.push(found.ino);
@@ -206,41 +224,42 @@ impl Losses {
         }
     }
 
-    /// Continues a directory fsync with the attributes of a directory that contains a loss.
+    /// Continues a trace with the attributes of a directory that contains a loss.
     pub(super) fn on_traced(
         &mut self,
-        calls: &mut Calls,
-        token: Token,
         directory: InodeId,
         result: Result<dfs_client::Reply, Status>,
-    ) {
+    ) -> Result<(), Status> {
         let parent = match result {
             Ok(dfs_client::Reply::Query(
                 QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)),
             )) if found.links > 0 => found.parent,
             // It was removed, or its creation was lost, which has marked its parent.
             Ok(_) | Err(Status::NotFound | Status::Stale) => ROOT,
-            Err(status) => return calls.reply(token, Reply::Error(status)),
+            Err(status) => return Err(status),
         };
 
-        if let Some(status) = self.errors.take(Mark::Ancestors(directory)) {
-            // One that was known to be above the loss may have failed a create already.
-            let is_newly_found = !self.errors.has(Mark::Sync(directory));
-            if is_newly_found {
-                self.mark_use(directory, status);
-            }
-            self.errors.mark(Mark::Sync(directory), status);
-            if parent == ROOT || parent == directory {
-                self.errors.mark(Mark::Sync(ROOT), status);
-            } else {
-                self.errors.mark(Mark::Ancestors(parent), status);
+        let Some(status) = self.errors.take(Mark::Ancestors(directory)) else { return Ok(()) };
+        self.errors.mark(Mark::Sync(directory), status);
+        if parent == ROOT || parent == directory {
+            self.errors.mark(Mark::Sync(ROOT), status);
+        } else {
+            self.errors.mark(Mark::Ancestors(parent), status);
+            let affects_use =
+                self.errors.has(Mark::Use(directory)) || self.reported_early.contains(&directory);
+            if affects_use && !self.reported_early.contains(&parent) {
+                self.mark_use(parent, status);
             }
         }
-        self.trace_next(calls, token);
+
+        if self.errors.next_untraced().is_none() {
+            self.reported_early.clear();
+        }
+        Ok(())
     }
 
     /// Replies to a directory fsync once all marks are in place.
-    fn trace_next(&self, calls: &mut Calls, token: Token) {
+    pub(super) fn trace_next(&self, calls: &mut Calls, token: Token) {
         let Some(directory) = self.errors.next_untraced() else {
             return calls.reply(token, Reply::Done);
         };
@@ -282,6 +301,9 @@ impl Losses {
 
         let mut error = None;
         for directory in directories.into_iter().flatten() {
+            if self.errors.next_untraced().is_some() {
+                self.reported_early.insert(directory);
+            }
             if let Some(status) = self.errors.take(Mark::Use(directory)) {
                 tracing::warn!(
                     ino = directory.0,

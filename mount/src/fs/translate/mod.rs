@@ -49,7 +49,7 @@ use crate::fs::requests::{
     Context, DOT_ENTRIES, Handle, Listing, Reply, Request, Token, WriteKind,
 };
 use appends::{Append, Appends};
-use calls::{CallId, Calls, Continuation, PendingCreate};
+use calls::{CallId, Calls, Continuation, Deferred, PendingCreate};
 use handles::Batch;
 use locks::HandleLocks;
 use losses::Losses;
@@ -145,6 +145,21 @@ impl Translator {
         self.start_when_seen(token, context, request);
     }
 
+    /// Starts a request once the marks for the losses that it may have to report are in place.
+    fn start_when_traced(&mut self, token: Token, context: Context, request: Request) {
+        if let Some(ino) = self.losses.untraced_before(token) {
+            let deferred = Box::new(Deferred { token, context, request, ino });
+            let query = Call::Query(Query::Attributes { ino });
+            self.calls.call(Continuation::TraceBeforeChange(deferred), query);
+            return;
+        }
+
+        let started = self.losses.admit(token).and_then(|()| self.start(token, context, request));
+        if let Err(status) = started {
+            self.calls.reply(token, Reply::Error(status));
+        }
+    }
+
     /// Starts a FLUSH that first commits the file.
     pub(crate) fn sync_and_close(&mut self, token: Token, ino: InodeId, handle: Handle, key: u64) {
         self.calls.call(Continuation::SyncClose { token, ino, handle, key }, Call::Sync { ino });
@@ -171,7 +186,17 @@ impl Translator {
                 self.losses.on_flushed(calls, token, result.err())
             }
             Continuation::TraceLoss { token, directory } => {
-                self.losses.on_traced(calls, token, directory, result)
+                match self.losses.on_traced(directory, result) {
+                    Ok(()) => self.losses.trace_next(calls, token),
+                    Err(status) => calls.reply(token, Reply::Error(status)),
+                }
+            }
+            Continuation::TraceBeforeChange(deferred) => {
+                let Deferred { token, context, request, ino } = *deferred;
+                match self.losses.on_traced(ino, result) {
+                    Ok(()) => self.start_when_traced(token, context, request),
+                    Err(status) => calls.reply(token, Reply::Error(status)),
+                }
             }
             Continuation::Attributes { token, thread } => {
                 if matches!(result, Err(Status::Stale)) {
@@ -386,6 +411,7 @@ impl Translator {
     pub(crate) fn traced_inode(&self, id: u64) -> Option<InodeId> {
         match self.calls.continuation(CallId(id))? {
             Continuation::TraceLoss { directory, .. } => Some(*directory),
+            Continuation::TraceBeforeChange(deferred) => Some(deferred.ino),
             _ => None,
         }
     }
@@ -573,7 +599,6 @@ impl Translator {
     }
 
     fn start(&mut self, token: Token, context: Context, request: Request) -> Result<(), Status> {
-        self.losses.admit(token)?;
         if self.subtrees.handle(&mut self.calls, &self.snapshots, token, context, &request)? {
             return Ok(());
         }
