@@ -282,8 +282,8 @@ impl Revocations {
     }
 
     /// The numbers of the recalls in `term` that have yet to return a write delegation, for which
-    /// the leader should allow more time. They may wait for the kernel, for commits or for a request
-    /// number. The leader limits that time, because any of those can hang.
+    /// the leader should allow more time. They may wait for the kernel, for commits or for a
+    /// request number. The leader limits that time, because any of those can hang.
     pub(crate) fn committing(&self, term: Term) -> Vec<u64> {
         let returns_write = |id: &RevocationId| {
             self.in_progress.get(id).is_some_and(|revocation| !revocation.write_returns.is_empty())

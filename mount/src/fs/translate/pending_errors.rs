@@ -63,8 +63,8 @@ impl PendingErrors {
         }
     }
 
-    /// Extends the inode's fsync error to directories that are newly above it. That ends once such a
-    /// directory has reported it, because the inode itself may never be synced.
+    /// Extends the inode's fsync error to directories that are newly above it. That ends once such
+    /// a directory has reported it, because the inode itself may never be synced.
     pub fn carry(&mut self, ino: InodeId, status: Status, directories: Vec<InodeId>) {
         let mut earlier = self.carried.get(&ino).into_iter().flatten();
         let is_reported = earlier.any(|directory| !self.has(Mark::Sync(*directory)));

@@ -216,7 +216,7 @@ fn a_killed_holder_exits_in_an_outage_and_its_lock_follows_the_stores() {
     });
 }
 
-/// A write from a mapping of other storage holds the inode lock for as long as its page fault takes.
+/// A write from a mapping of other storage holds the inode lock throughout its page fault.
 #[test]
 fn a_mount_keeps_its_locks_while_a_write_is_stalled_in_its_kernel() {
     for_seeds(10, |seed, linux, _| {
