@@ -6,7 +6,9 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{AccessFlags, access, geteuid};
@@ -31,6 +33,8 @@ pub enum Prerequisite {
     /// `/dev/fuse`. Implies `Root`, which the harness needs to force-unmount.
     Fuse,
     NetworkNamespaces,
+    /// An ordinary user can create a user namespace, and mount in it.
+    UserNamespaces,
     Cgroups,
     /// ID-mapped FUSE mounts.
     Idmap,
@@ -38,6 +42,7 @@ pub enum Prerequisite {
     Bsdtar,
     Busybox,
     Chromedriver,
+    Cmake,
     /// A C compiler.
     Compiler,
     /// bzip2, xz and zstd.
@@ -58,6 +63,8 @@ pub enum Prerequisite {
     Sshd,
     Tar,
     UtilLinux,
+    /// Virtual environments with pip, for `/usr/bin/python3`.
+    Venv,
 }
 
 enum Missing {
@@ -79,12 +86,18 @@ impl Prerequisite {
             Self::NetworkNamespaces => {
                 feature("network namespaces", can_unshare(CloneFlags::CLONE_NEWNET))
             }
+            Self::UserNamespaces => {
+                let mut probe = Command::new("unshare");
+                probe.args(["--map-root-user", "--mount", "true"]).uid(1001).gid(1001);
+                feature("user namespaces", succeeds(&mut probe))
+            }
             Self::Cgroups => feature("cgroup v2", cgroup_root().is_some()),
             Self::Idmap => feature("Linux 6.12", kernel_is_at_least(6, 12)),
             Self::Attr => package("attr", "getfattr"),
             Self::Bsdtar => package("libarchive-tools", "bsdtar"),
             Self::Busybox => package("busybox", "busybox"),
             Self::Chromedriver => package("chromium-driver", "chromedriver"),
+            Self::Cmake => package("cmake", "cmake"),
             Self::Compiler => package("gcc", "cc"),
             Self::Compressors => {
                 package("bzip2", "bzip2").or(package("xz-utils", "xz")).or(package("zstd", "zstd"))
@@ -104,6 +117,11 @@ impl Prerequisite {
             Self::Sshd => package("openssh-server", "/usr/sbin/sshd"),
             Self::Tar => package("tar", "tar"),
             Self::UtilLinux => package("util-linux", "setpriv"),
+            Self::Venv => {
+                let mut probe = Command::new("/usr/bin/python3");
+                probe.args(["-c", "import ensurepip"]);
+                (!succeeds(&mut probe)).then_some(Missing::Package("python3-venv"))
+            }
         }
     }
 }
@@ -135,6 +153,10 @@ pub fn cgroup_root() -> Option<&'static Path> {
 fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
+}
+
+fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
 }
 
 /// Probes on a temporary thread, so that the caller stays in its namespaces.

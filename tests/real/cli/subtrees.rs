@@ -250,37 +250,6 @@ fn large_forks_can_be_modified(cluster: &Cluster, [a, b]: [&Path; 2]) {
     cluster.dfs_ok(&["fsck"]);
 }
 
-/// Runs `examples/sandboxes/try.sh` with successful and failing commands.
-fn sandbox_example_works(cluster: &Cluster, mount: &Path) {
-    let project = mount.join("project");
-    fs::create_dir(&project).unwrap();
-    fs::write(project.join("text"), "first\n").unwrap();
-    let programs = program("dfs").parent().unwrap().to_path_buf();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/sandboxes/try.sh");
-    let run = |copies: &str, command: &str| {
-        let mut run = Command::new(&script);
-        run.arg(&project).args(["sh", "-c", command]).env("PATH", &path).env("COPIES", copies);
-        let output = run.env("DFS_NODES", cluster.addresses()).output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        (output.status.success(), text, String::from_utf8(output.stderr).unwrap())
-    };
-    let (worked, message, errors) = run("3", "echo $TRY >>text");
-    assert!(worked, "{message} {errors}");
-    let kept: Vec<&str> = message.lines().filter(|line| line.contains("project.try-")).collect();
-    let kept: Vec<&str> = kept.into_iter().filter(|line| !line.starts_with("Files ")).collect();
-    assert_eq!((kept.len(), message.lines().count()), (3, 6), "{message}");
-    for copy in kept {
-        let number = copy.rsplit_once('-').unwrap().1;
-        let text = fs::read_to_string(Path::new(copy).join("text")).unwrap();
-        assert_eq!(text, format!("first\n{number}\n"));
-    }
-    assert!(!run("1", "rm text; exit 3").0);
-    assert_eq!(names(mount).len(), 4, "the original and what was kept");
-    assert_eq!(fs::read_to_string(project.join("text")).unwrap(), "first\n");
-    assert_eq!(cluster.dfs_ok(&["ls", "/project/.snap"]), b"");
-}
-
 #[test]
 fn fork_snapshot_diff_and_remove() {
     require!(Fuse, Diff, Git, Sqlite);
@@ -295,8 +264,6 @@ fn fork_snapshot_diff_and_remove() {
     diff_lists_changes(&cluster, at);
     cluster.dfs_ok(&["rm", "-r", "/"]);
     assert!(names(at[0]).is_empty());
-    sandbox_example_works(&cluster, at[0]);
-    cluster.dfs_ok(&["rm", "-r", "/"]);
     open_files_survive_removal(&cluster, at);
     cluster.dfs_ok(&["fsck"]);
 }

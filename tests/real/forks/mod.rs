@@ -2,6 +2,7 @@
 
 mod differential;
 mod observe;
+mod sandbox_example;
 mod snapshots;
 
 use std::path::Path;

@@ -14,9 +14,9 @@ use std::time::SystemTime;
 use dfs::Client;
 use dfs::status::Status;
 use dfs_test_support::posix::*;
-use dfs_test_support::{Cluster, Mount, TempDir, install, names, program, require, workspace_root};
+use dfs_test_support::{Cluster, Mount, TempDir, install, program, require};
 use libc::{EACCES, ENOENT, EOPNOTSUPP, EPERM, EROFS};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MsFlags, mount};
 
 use super::observe::observe_all;
 use super::{start_cluster, text};
@@ -347,38 +347,4 @@ fn diff_quotes_ambiguous_names() {
     cluster.dfs_ok(&["mkdir", "/a", "/b", "/b/1\nD x", "/b/2\"\\\x1b", "/b/3 ü'"]);
     let expected = [r#"A "1\nD x/""#, r#"A "2\"\\\033/""#, "A 3 ü'/"];
     assert_eq!(cluster.dfs(&["diff", "/a", "/b"]).stdout().lines().collect::<Vec<_>>(), expected);
-}
-
-#[test]
-fn sandbox_example_works_in_bind_mounts() {
-    require!(Fuse, Diff);
-    let (cluster, mount) = start();
-    let parent = mount.path().join("a b ü");
-    fs::create_dir_all(parent.join("project")).unwrap();
-    let programs = program("dfs").parent().unwrap().to_path_buf();
-    let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap());
-    let run = |directory: &Path| {
-        let mut command = Command::new(workspace_root().join("examples/sandboxes/try.sh"));
-        command.arg(directory).args(["touch", "new"]).env("PATH", &path);
-        let output = command.env("DFS_NODES", cluster.addresses()).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        let stdout = String::from_utf8(output.stdout).unwrap();
-        assert_eq!(names(Path::new(stdout.lines().last().unwrap())), ["new"]);
-    };
-    let outer = bind(&parent, MsFlags::empty());
-    let inner = bind(&parent.join("project"), MsFlags::empty());
-    run(&outer.path().join("project"));
-    run(inner.path());
-    assert_eq!((names(&parent).len(), names(inner.path()).len()), (3, 0));
-    // Detach the other mounts, to imitate a container that sees only the project.
-    for hidden in [outer.path(), mount.path()] {
-        umount2(hidden, MntFlags::MNT_DETACH).unwrap();
-    }
-    run(inner.path());
-    run(inner.path());
-    assert_eq!(
-        names(inner.path()).len(),
-        2,
-        "both attempts are kept, and neither contains the other"
-    );
 }

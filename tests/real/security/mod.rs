@@ -6,5 +6,5 @@ mod keyless;
 mod outages;
 mod sandboxes;
 mod secrets;
-mod site;
+pub mod site;
 mod users;
