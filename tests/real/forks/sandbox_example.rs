@@ -114,7 +114,7 @@ const VIRTUAL_ENVIRONMENT: &str = r#"
     python3 - $T/tool-1-py3-none-any.whl <<'END'
 import sys, zipfile
 with zipfile.ZipFile(sys.argv[1], "w") as wheel:
-    wheel.writestr("tool.py", "def main(): print(open(__file__).read()[-7:])\n# first")
+    wheel.writestr("tool.py", "def main(): print('first')")
     for name, text in {
         "METADATA": "Metadata-Version: 2.1\nName: tool\nVersion: 1\n",
         "WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
@@ -129,10 +129,10 @@ END
     $user python3 -m venv project/env
     $user project/env/bin/pip install --no-index $T/*.whl; remember
 
-    edit='sed -i s/first/forked/ env/lib/*/site-packages/tool.py'
-    says forked $user try.sh project sh -c "$edit; env/bin/tool"
-    says forked $user try.sh project sh -c "$edit; . env/bin/activate; tool"
-    exits 0 $user try.sh project env/bin/pip uninstall --yes tool
+    # One job does it all, because each comparison of the two environments takes seconds.
+    exits 0 $user try.sh project sh -ec 'sed -i s/first/forked/ env/lib/*/site-packages/tool.py
+        env/bin/tool; (. env/bin/activate; tool); env/bin/pip uninstall --yes tool'
+    [[ $said == $'forked\nforked\n'* ]]
     test ! -e "${said##*$'\n'}/env/bin/tool"
     unchanged; says first project/env/bin/tool"#;
 as_both_users!(virtual_environment, [Venv], VIRTUAL_ENVIRONMENT);
@@ -169,12 +169,13 @@ const SURROUNDINGS: &str = r#"
     [[ $(stat -c %u "${said##*$'\n'}/new") == "$uid" ]]
 
     # Local paths in dfs commands lead to the fork, with and without a key.
-    for dfs in dfs "$ADMIN"; do
-        [[ $dfs == dfs || $user == root ]] || continue
+    install -m 600 -o $uid $T/key ~/key
+    for dfs in dfs "${ADMIN% *} $HOME/key"; do
         exits 0 $user try.sh project sh -c "$dfs"' fork "$P/sub" ./copy && '"$dfs"' rm -r "$P/sub"'
         [[ $(ls "${said##*$'\n'}") == $'copy\nshow' ]]
     done
-    unchanged"#;
+    exits 0 $user try.sh project $dfs snapshot ./sub v1
+    test -d "${said##*$'\n'}/sub/.snap/v1"; test ! -e project/sub/.snap; unchanged"#;
 as_both_users!(command_keeps_its_arguments_and_identity, [], SURROUNDINGS);
 
 const BIND_MOUNTS: &str = r#"
@@ -226,7 +227,7 @@ fn refuses_before_it_creates_anything() {
             exits 125 "${@:2}" try.sh project touch ~/ran
             [[ $said == *"$1"* && $(ls) == project && ! -e project/.snap && ! -e ~/ran ]]
         }
-        without() { mount --bind /dev/null "$(command -v $1)"; "${@:2}"; umount "/usr/bin/$1"; }
+        without() { (tool=$(command -v $1); mount --bind /dev/null $tool; "${@:2}"; umount $tool); }
 
         refused CAP_SYS_ADMIN setpriv --bounding-set=-sys_admin
         # This limit applies only inside the new user namespace.
