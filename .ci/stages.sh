@@ -52,6 +52,7 @@ stage_lint() {
     check cargo fmt "${csi[@]}" --check
     check .ci/check-features
     check .ci/lint-scripts
+    check env PYTHONPATH=tests/bench python3 tests/bench/compare/test_verdict.py
     check cargo clippy --quiet --workspace --all-targets --keep-going -- -D warnings
     check cargo clippy --quiet --workspace --test soak --test status_page -- -D warnings
     check env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --workspace --no-deps --lib
@@ -164,4 +165,8 @@ stage_costs() {
     cargo build --quiet --locked --release --bins
     old=$(tests/build_release.sh "$(awk 'END { print $3 }' tests/releases.txt)" --release)
     tests/bench/instructions.py "$old" target/release
+}
+
+stage_compare() {
+    tests/bench/compare/run
 }

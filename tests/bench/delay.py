@@ -54,19 +54,13 @@ def relay(host: int, port: int, seconds: float) -> None:
             deliver(port, in_flight.popleft()[1])
 
 
-class DistantHost(Host):
-    """A round trip between two such hosts takes `millis`."""
-
-    def __init__(self, number: int, mbit: int, scratch: Path, millis: int) -> None:
-        self.millis = millis
-        super().__init__(number, mbit, scratch)
+class TapHost(Host):
+    """Its link carries only the frames that something passes between its two taps."""
 
     def connect(self) -> None:
-        link = open_tap("eth0"), open_tap(self.name), self.millis / 2 / 1000
+        self.host_tap, self.port_tap = open_tap("eth0"), open_tap(self.name)
         run(f"ip link set eth0 netns {self.name}")
         run(f"ip link set {self.name} up master switch")
-
-        multiprocessing.get_context("fork").Process(target=relay, args=link, daemon=True).start()
 
     def lift_limits(self) -> None:
         """Leaves only the latency: no rate limit, no slow start, and large TCP buffers."""
@@ -78,3 +72,13 @@ class DistantHost(Host):
         buffers = [f"net.ipv4.tcp_{kind}mem=4096 {64 << 20} {64 << 20}" for kind in "rw"]
         if self.start("sysctl", *buffers).wait():
             raise OSError("cannot enlarge TCP's buffers")
+
+
+class DistantHost(TapHost):
+    """A round trip between two such hosts takes `millis`."""
+
+    def __init__(self, number: int, mbit: int, scratch: Path, millis: int) -> None:
+        super().__init__(number, mbit, scratch)
+
+        link = self.host_tap, self.port_tap, millis / 2 / 1000
+        multiprocessing.get_context("fork").Process(target=relay, args=link, daemon=True).start()

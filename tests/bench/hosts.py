@@ -22,11 +22,18 @@ def wait_for(what: str, condition: Callable[[], bool]) -> None:
         time.sleep(0.1)
 
 
+def isolated(*arguments: str, signal: str = "KILL") -> list[str]:
+    """A command that runs Python in namespaces, whose processes, mounts and links end with it.
+
+    Python gets `signal` when that command is killed, or its caller exits.
+    """
+    unshare = ["unshare", "--net", "--pid", "--mount-proc", f"--kill-child={signal}"]
+    return ["setpriv", "--pdeathsig=KILL", *unshare, sys.executable, *arguments]
+
+
 def rerun_isolated(option: str) -> None:
-    """Reruns this script with `option`, in namespaces that end all processes, mounts and links."""
-    unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-    command = ["setpriv", "--pdeathsig=KILL", *unshare, sys.executable, *sys.argv, option]
-    if status := subprocess.call(command):
+    """Reruns this script with `option`, in namespaces of its own."""
+    if status := subprocess.call(isolated(*sys.argv, option)):
         sys.exit(status)
 
 

@@ -100,12 +100,12 @@ class Bench(Comparison):
 
 
 def main() -> None:
-    systems = {"tcp": Bench.tcp, "dfs": Bench.dfs, "moosefs": Bench.moosefs}
+    systems = ["tcp", "dfs", "moosefs"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--hosts", type=int, nargs="+", default=[3, 6, 12])
     parser.add_argument("--mbit", type=int, default=200, help="the speed of each link")
     parser.add_argument("--mib", type=int, default=128, help="the size of each file")
-    parser.add_argument("--systems", nargs="+", choices=systems, default=list(systems))
+    parser.add_argument("--systems", nargs="+", choices=systems, default=systems)
     parser.add_argument("--inside", type=int, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.inside is None:
@@ -119,7 +119,7 @@ def main() -> None:
     make_switch()
     hosts = [Host(number, args.mbit, scratch) for number in range(args.inside)]
     for system in args.systems:
-        systems[system](Bench(hosts, args.mbit, args.mib))
+        getattr(Bench(hosts, args.mbit, args.mib), system)()
 
 
 if __name__ == "__main__":

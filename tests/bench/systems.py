@@ -10,9 +10,18 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
 
-from hosts import Host, wait_for
+from hosts import Host, run, wait_for
 
 BIN = Path(os.environ.get("DFS_BIN", Path(__file__).resolve().parents[2] / "target/release"))
+METRICS_PORT = 7401
+
+
+def has_moosefs() -> bool:
+    return all(map(shutil.which, ["mfsmaster", "mfschunkserver", "mfsmount"]))
+
+
+def has_nfs() -> bool:
+    return bool(shutil.which("rpc.nfsd")) and "nfsd" in Path("/proc/filesystems").read_text()
 
 
 class Comparison(ABC):
@@ -23,22 +32,23 @@ class Comparison(ABC):
     def files(self, system: str, *mount: str | Path) -> None:
         """Measures a running system, and stops it. The command `mount` lacks the mount point."""
 
-    def dfs(self) -> None:
+    def dfs(self, programs: Path = BIN) -> None:
         peers = ",".join(host.address for host in self.hosts)
         options = ["--insecure", "--one-release", f"--memory={self.node_mib}MiB", "--peers", peers]
         for host in self.hosts:
-            host.servers.append(host.start(BIN / "dfs-node", "--listen", host.address, *options))
+            addresses = [f"--listen={host.address}", f"--http={host.address}:{METRICS_PORT}"]
+            host.servers.append(host.start(programs / "dfs-node", *addresses, *options))
 
         def has_formed() -> bool:
-            command = [str(BIN / "dfs"), "--nodes", peers, "status", "--json"]
+            command = [str(programs / "dfs"), "--nodes", peers, "status", "--json"]
             status = json.loads(subprocess.run(command, capture_output=True).stdout or "{}")
             return len(status.get("nodes", [])) == len(self.hosts) and status["repair"]["known"]
 
         wait_for("the cluster", has_formed)
-        self.files("dfs", BIN / "dfs-mount", "-f", "--insecure", "--wait=30s", peers)
+        self.files("dfs", programs / "dfs-mount", "-f", "--insecure", "--wait=30s", peers)
 
     def moosefs(self) -> None:
-        if not all(map(shutil.which, ["mfsmaster", "mfschunkserver", "mfsmount"])):
+        if not has_moosefs():
             print("skipped: MooseFS is not installed", file=sys.stderr)
             return
 
@@ -69,3 +79,23 @@ class Comparison(ABC):
         # The master assigns no chunks until the servers have scanned and reported their disks.
         time.sleep(12)
         self.files("MooseFS", "mfsmount", "-f", "-H", master.address, f"-omfsnice={nice}")
+
+    def nfs(self) -> None:
+        """The kernel's NFS 4.2 exports a tmpfs of the first host, without replicas."""
+        server = self.hosts[0]
+        for directory in server.point, "/var/lib/nfs":
+            run(f"mount -t tmpfs tmpfs {directory}")
+        Path("/var/lib/nfs/etab").touch()
+
+        enter = f"nsenter --net=/run/netns/{server.name}"
+        run(f"{enter} mount -t nfsd nfsd /proc/fs/nfsd")
+        run(f"{enter} exportfs -io rw,fsid=0,no_root_squash 198.18.0.0/24:{server.point}")
+        server.servers.append(server.start("rpc.mountd", "--foreground", "--no-nfs-version=3"))
+        run(f"{enter} rpc.nfsd --no-nfs-version=3 --grace-time=10")
+
+        try:
+            # Clients with the same host name would keep taking over each other's state.
+            mount = f'hostname "client$$" && mount -t nfs -o vers=4.2 {server.address}:/ "$0"'
+            self.files("NFS", "unshare", "--uts", "sh", "-c", mount)
+        finally:
+            run(f"{enter} rpc.nfsd 0")

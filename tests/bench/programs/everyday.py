@@ -147,7 +147,7 @@ ROWS = {
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        prog="programs.sh everyday",
+        prog="programs.sh",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

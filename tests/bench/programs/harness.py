@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -112,7 +113,6 @@ class Daemon:
         self.http = f"127.0.0.1:{next(PORTS)}" if serves_metrics else None
         extra = ["--log", "error", "--http", self.http] if self.http else []
         self.process = subprocess.Popen([*command, *extra], stdout=subprocess.PIPE, text=True)
-        self.final_cpu: float | None = None
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -120,14 +120,9 @@ class Daemon:
             time.sleep(0.01)
 
     def wait(self) -> int:
-        before = children_cpu()
-        status = self.process.wait()
-        self.final_cpu = children_cpu() - before
-        return status
+        return self.process.wait()
 
     def cpu(self) -> float:
-        if self.final_cpu is not None:
-            return self.final_cpu
         # The value of clock_getcpuclockid(3), which Python lacks.
         return time.clock_gettime(~self.process.pid << 3 | 2)
 
@@ -148,28 +143,27 @@ class Daemon:
         return Counter({kind: count for kind, count in counts if not kind.startswith("dfs_")})
 
 
-class Target:
-    """A file system. This base class is tmpfs, whose mounts are bind mounts of one directory."""
+class Target(ABC):
+    """A file system, and the processes that serve it."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.source = new_directory()
         self.nodes: list[Daemon] = []
-        self.mounts: dict[Path, Daemon | None] = {}
+        self.mounts: dict[Path, Daemon] = {}
 
-    def attach(self, path: Path) -> Daemon | None:
-        run(["mount", "--bind", self.source, path])
-        return None
+    @abstractmethod
+    def attach(self, path: Path) -> Daemon:
+        """Starts a process that mounts the file system."""
 
     def mount(self) -> Path:
         path = new_directory()
         self.mounts[path] = daemon = self.attach(path)
-        if daemon:
-            daemon.wait_until(path.is_mount)
+        daemon.wait_until(path.is_mount)
         return path
 
     def daemons(self) -> list[Daemon]:
-        return [daemon for daemon in self.mounts.values() if daemon]
+        return list(self.mounts.values())
 
     def unmount(self) -> None:
         """Unmounts all mounts, and waits until they have flushed everything."""
@@ -235,9 +229,8 @@ class Sample:
 
 
 @contextmanager
-def measure(target: Target, unmount: bool = False) -> Iterator[Sample]:
-    """Measures the body. With `unmount`, the work that mounts have deferred is included in the CPU
-    time and in the leader's requests."""
+def measure(target: Target) -> Iterator[Sample]:
+    """Measures the body."""
     leader, mounts = target.leader(), target.daemons()
 
     def totals() -> tuple[float, float]:
@@ -260,9 +253,6 @@ def measure(target: Target, unmount: bool = False) -> Iterator[Sample]:
     sample.program_cpu = children_cpu() - program_cpu
     after = totals()
     sample.fuse_requests = fuse_requests() - fuse
-    if unmount:
-        target.unmount()
-        after = totals()
     sample.mount_cpu, sample.node_cpu = after[0] - mount_cpu, after[1] - node_cpu
     requests_after, recalls_after = at_leader()
     sample.leader_requests, sample.recalls = requests_after - requests, recalls_after - recalls

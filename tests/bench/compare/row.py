@@ -1,0 +1,58 @@
+"""Runs one row on one file system, as process 1 of new namespaces, and prints its sample."""
+
+import json
+import os
+import shutil
+import signal
+import sys
+import traceback
+from pathlib import Path
+
+from situations import SITUATIONS
+from testbed import Failure, Testbed
+from workloads import PROGRAMS
+
+ROW_SECONDS_MAX = 900
+
+
+def stop(number: int, _frame: object) -> None:
+    # A second signal would interrupt the cleanup.
+    for other in signal.SIGINT, signal.SIGTERM:
+        signal.signal(other, signal.SIG_IGN)
+    raise Failure("it timed out" if number == signal.SIGALRM else "it was interrupted")
+
+
+def main() -> None:
+    row, column, programs, logs = sys.argv[1:]
+    name, situation = row.split("/")
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGALRM:
+        signal.signal(number, stop)
+    signal.alarm(ROW_SECONDS_MAX)
+
+    os.umask(0o022)
+    options = "durable" if column == "durable" else "rw"
+    bed = Testbed(name, PROGRAMS[name], SITUATIONS[situation], options)
+    try:
+        if column == "nfs":
+            bed.nfs()
+        elif column == "moosefs":
+            bed.moosefs()
+        else:
+            bed.dfs(Path(programs))
+    except (Failure, SystemExit) as failure:
+        bed.sample.problem = bed.sample.problem or str(failure)
+    except Exception:
+        bed.sample.problem = traceback.format_exc()
+
+    if logs:
+        os.makedirs(logs, exist_ok=True)
+        for log in bed.scratch.glob("host*/*log"):
+            shutil.copyfile(log, Path(logs, f"{log.parent.name}-{log.name}"))
+
+    print(json.dumps(vars(bed.sample)), flush=True)
+    # Threads may still wait for programs, which end with this process.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,195 @@
+"""The situations in which programs run, and the rows: which program runs in which situation."""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from testbed import Job, Testbed
+from workloads import Tasks
+
+WRITERS = 4
+# The operations of each of several hosts, for programs that consist of tasks.
+SHARED_TASKS_MAX = 20
+SHORT_ROUNDS = 20
+# A mount returns the delegations of closed files within 5 s, and all others within 13 s. Nothing
+# shows when it has done so.
+FILES_RETURNED_SECONDS = 6
+ALL_RETURNED_SECONDS = 14
+NAME = "round-0"
+
+
+def make_tree(job: Job) -> None:
+    """Like most working directories, the tree has more in it than the program's output."""
+    job.do("shell", "mkdir logs settings; echo 1 >settings/current")
+    job.do("set_up")
+
+
+def start(bed: Testbed, maker: Job, job: Job) -> None:
+    """`maker` creates the tree and the input, and `job` gets ready to run."""
+    make_tree(maker)
+    maker.do("prepare", NAME, bed.program.count)
+    job.do("shell", "true")
+    for number in range(bed.program.warm_up_rounds):
+        job.do("run", f"warm-up-{number}", bed.program.count)
+
+
+def finish(bed: Testbed, job: Job) -> None:
+    bed.measure([(job, NAME, bed.program.count)])
+
+
+def alone(bed: Testbed) -> None:
+    """One host has just made the tree, and no other uses it."""
+    job = bed.job()
+    start(bed, job, job)
+    time.sleep(FILES_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+def made(bed: Testbed) -> None:
+    """Another host has made the tree, and has not used it since."""
+    maker, job = bed.job(), bed.job()
+    start(bed, maker, job)
+    time.sleep(ALL_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+def listed(bed: Testbed) -> None:
+    """Another host has run `ls -lR` in the tree."""
+    job = bed.job()
+    start(bed, job, job)
+    bed.job().do("shell", "ls -lR")
+    time.sleep(ALL_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+def beside(command: str, bed: Testbed) -> None:
+    """Another host repeats a command, while the program does its tasks in many short rounds."""
+    job, other = bed.job(), bed.job()
+    rounds = [(job, f"round-{it}", bed.program.count // SHORT_ROUNDS) for it in range(SHORT_ROUNDS)]
+
+    make_tree(job)
+    for _, name, count in rounds:
+        other.do("prepare", name, count)
+    time.sleep(FILES_RETURNED_SECONDS)
+    other.do("shell", command)
+    bed.measure(rounds, beside=(other, command))
+
+
+def several(bed: Testbed) -> None:
+    """Several hosts run the program at once. Each gets its input from another."""
+    jobs = [bed.job() for _ in range(WRITERS)]
+    count = bed.program.count
+    if isinstance(bed.program, Tasks):
+        count = min(count, SHARED_TASKS_MAX)
+
+    make_tree(jobs[0])
+    for number in range(WRITERS):
+        jobs[number - 1].do("prepare", f"round-{number}", count)
+    time.sleep(FILES_RETURNED_SECONDS)
+    bed.measure(*([(job, f"round-{number}", count)] for number, job in enumerate(jobs)))
+
+
+def turns(bed: Testbed) -> None:
+    """Two hosts alternate, with one task each."""
+    jobs = [bed.job(), bed.job()]
+    start(bed, *jobs)
+    time.sleep(FILES_RETURNED_SECONDS)
+    bed.measure([(jobs[number % 2], f"round-{number}", 1) for number in range(SHARED_TASKS_MAX)])
+
+
+def neighbor(bed: Testbed) -> None:
+    """Like `alone`, but a program on the same host has committed to SQLite in another directory."""
+    job = bed.job()
+    start(bed, job, job)
+    commit = "mkdir ../neighbor; sqlite3 ../neighbor/db 'CREATE TABLE t (x)'"
+    bed.job(job.host).do("shell", commit)
+    time.sleep(FILES_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+def after_command(command: str, bed: Testbed) -> None:
+    job = bed.job()
+    start(bed, job, job)
+    bed.dfs_command(*command.format(local=bed.scratch).split())
+    time.sleep(FILES_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+def evicted(bed: Testbed) -> None:
+    """The host is cut off in the middle of its work, is evicted, and comes back."""
+    job, count = bed.job(), bed.program.count
+    start(bed, job, job)
+    job.do("run", "before-1", count)
+
+    bed.network.unplugged.add(job.host)
+    interrupted = ThreadPoolExecutor(1).submit(job.attempt, "run", "interrupted-2", count)
+    bed.dfs_command("evict", job.host.address)
+    bed.network.unplugged.clear()
+    interrupted.result()
+
+    # The mount has to report its losses, so another round and a sync may fail.
+    job.attempt("run", "recovery-3", count)
+    job.attempt("shell", "sync .")
+    time.sleep(FILES_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+SITUATIONS: dict[str, Callable[[Testbed], None]] = {
+    "alone": alone,
+    "made": made,
+    "listed": listed,
+    # Another host keeps reading a file below the tree's top,
+    "used": partial(beside, "cat settings/current"),
+    # keeps examining all of the tree, in which files come and go,
+    "watched": partial(beside, "ls -lR || [ $? = 1 ]"),
+    # or keeps adding files to its top.
+    "growing": partial(beside, "echo sample >$(mktemp -p .)"),
+    "several": several,
+    "turns": turns,
+    "neighbor": neighbor,
+    "saved": partial(after_command, "save {local}/saves"),
+    "du": partial(after_command, "du /"),
+    "evicted": evicted,
+}
+# These need the `dfs` command.
+DFS_ONLY = {"saved", "du", "evicted"}
+
+PAIRS = {
+    "tar": "alone made several evicted",
+    "tar-flat": "watched",
+    "tar-acl": "alone",
+    "tar-over": "made",
+    "cp": "alone",
+    "cp-over": "made",
+    "rsync": "alone",
+    "unzip": "alone",
+    "sed": "alone",
+    "ls": "made",
+    "diff": "made",
+    "rm": "alone made listed several neighbor du",
+    "git-clone": "alone",
+    "git-checkout": "alone made listed neighbor",
+    "pip": "alone made",
+    "uv": "several",
+    "ccache": "alone made several",
+    "create": "alone made listed watched several saved evicted",
+    "create-guest": "several",
+    "create-sync": "alone",
+    "append-sync": "alone turns",
+    "rename": "alone used several turns evicted",
+    "mkdir": "several",
+    "unlink": "several",
+    "lock": "turns",
+    "hashed-cache": "several",
+    "queue": "several",
+    "publish": "alone several",
+    "loader": "made growing",
+    "sqlite": "alone turns saved evicted",
+    "sqlite-wal": "alone turns",
+    "checkpoint": "evicted",
+    "array-scan": "alone listed saved du",
+    "array-fill": "alone several",
+    "delta": "alone several",
+}
+ROWS = [f"{program}/{it}" for program, situations in PAIRS.items() for it in situations.split()]
