@@ -14,16 +14,21 @@ use pyo3::prelude::*;
 /// Locked only with the GIL, so it is never contended, nor held during a fork.
 static INTERRUPTED: Mutex<Vec<usize>> = Mutex::new(Vec::new());
 
-/// Fails the current and future calls of exactly these threads, named as by `threading.get_ident`.
+/// The same as `threading.get_ident`, unless gevent has made that name a greenlet.
+#[pyfunction]
+pub fn thread_id() -> usize {
+    // SAFETY: this call has no preconditions.
+    unsafe { libc::pthread_self() as usize }
+}
+
+/// Fails the current and future calls of exactly these threads, named as by [`thread_id`].
 #[pyfunction]
 pub fn interrupt_threads(threads: Vec<usize>) {
     *INTERRUPTED.lock().unwrap_or_else(PoisonError::into_inner) = threads;
 }
 
 fn check_thread(_: Python<'_>) -> PyResult<()> {
-    // SAFETY: this call has no preconditions.
-    let thread = unsafe { libc::pthread_self() } as usize;
-    if INTERRUPTED.lock().unwrap_or_else(PoisonError::into_inner).contains(&thread) {
+    if INTERRUPTED.lock().unwrap_or_else(PoisonError::into_inner).contains(&thread_id()) {
         return Err(PyOSError::new_err((libc::ECANCELED, "Python is exiting")));
     }
     Ok(())

@@ -6,6 +6,7 @@
 mod buffers;
 mod calls;
 mod file;
+mod seek;
 mod session;
 
 #[pyo3::pymodule]
@@ -15,9 +16,11 @@ mod _native {
     use pyo3::prelude::*;
 
     #[pymodule_export]
-    use crate::calls::interrupt_threads;
+    use crate::calls::{interrupt_threads, thread_id};
     #[pymodule_export]
     use crate::file::{Handle, Staged, Writer};
+    #[pymodule_export]
+    use crate::seek::PairedMethod;
     #[pymodule_export]
     use crate::session::Session;
 

@@ -255,6 +255,13 @@ def test_pickles_hold_no_key(fs: dfs.FileSystem, shared_cluster: dfs.LocalCluste
         pickle.dumps(writer)
 
 
+def test_closed_file_can_be_pickled(fs: dfs.FileSystem) -> None:
+    fs.pipe("/file", b"1\n2\n3\n")
+    with fs.open("/file") as file:
+        assert (next(file), next(file)) == (b"1\n", b"2\n")
+    assert pickle.loads(pickle.dumps(file)).read() == b"3\n"
+
+
 def test_calls_of_torch_checkpoints(fs: dfs.FileSystem) -> None:
     with fs.open("/kept", "wb", autocommit=False) as kept:
         assert kept.write(b"data") == kept.tell() == 4

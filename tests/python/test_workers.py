@@ -97,6 +97,24 @@ def test_exit_while_threads_are_in_calls(fs: dfs.FileSystem) -> None:
         assert fs.read_text("/held") == str(round)
 
 
+def test_exit_while_threads_are_in_methods_of_files(fs: dfs.FileSystem) -> None:
+    """Python ends these threads in the Python code that a native method has called."""
+    fs.pipe("/file", bytes(1000))
+    for _ in range(5):
+        run_script("""
+            def repeat(file):
+                file.read(1)
+                busy.release()
+                while True:
+                    file.seek(0)
+                    file.read(1)
+            busy = threading.Semaphore(0)
+            for _ in range(4):
+                threading.Thread(target=repeat, args=[fs.open("/file")], daemon=True).start()
+                busy.acquire()
+        """)
+
+
 @pytest.mark.parametrize("read", ["to_table()", "head(1)"])
 def test_exit_after_pyarrow_has_read(fs: dfs.FileSystem, read: str) -> None:
     fs.pipe({f"/table/{n}.csv": b"n\n" + b"1\n" * 10_000 for n in range(40)})

@@ -15,17 +15,19 @@ import os
 import sys
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from functools import update_wrapper
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import fsspec.spec
 
 from ._exit import drain_native_threads
-from ._native import Handle, Staged, Writer
+from ._native import Handle, PairedMethod, Staged, Writer
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
-    from ._file_system import FileSystem
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 _BLOCK_BYTES = 64 << 10
 # Sequential reads double the buffer up to this size.
@@ -35,6 +37,24 @@ _UNSENT_BYTES_MAX = 1 << 20
 
 # Unlike a WeakSet, this can be copied while other threads open files.
 _files: set[weakref.ref[File]] = set()
+
+
+def _records_position(seek: Method) -> Method:
+    return cast(Method, update_wrapper(PairedMethod(seek, None), seek))
+
+
+def _follows_seek(method: Method) -> Method:
+    """Starts where the caller's `seek` has just ended, even if another thread gets in between."""
+    return cast(Method, update_wrapper(PairedMethod(method, _call_at), method))
+
+
+def _call_at(position: int, method: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
+    file: File = arguments[0]
+    with file._lock:
+        file._end_lines()
+        if position != file._position:
+            File.seek(file, position)
+        return method(*arguments)
 
 
 class _Lines(io.BytesIO):
@@ -47,7 +67,7 @@ class File(io.BufferedIOBase):
 
     def __init__(
         self,
-        fs: FileSystem,
+        fs: fsspec.AbstractFileSystem,
         path: str,
         mode: str,
         handle: Handle,
@@ -64,6 +84,7 @@ class File(io.BufferedIOBase):
         self._wrappers: list[weakref.ref[Any]] = []  # The outermost is last.
         self._lock = threading.RLock()
         self._position = 0
+        self._sought: int | None = None  # The result of `seek`, if that was the last call.
         self._block, self._block_start = b"", 0
         # The block up to its last newline, and a cursor in that for `readline`. The cursor adds to
         # the position until `_check` ends its use.
@@ -103,6 +124,7 @@ class File(io.BufferedIOBase):
 
     def _check(self, is_allowed: bool = True) -> Handle | Writer:
         self._end_lines()
+        self._sought = None
         if self._target is None:
             raise ValueError("I/O operation on closed file")
         if not is_allowed:
@@ -183,9 +205,11 @@ class File(io.BufferedIOBase):
             self._position += len(data)
             return data
 
+    @_follows_seek
     def read(self, size: int | None = -1, /) -> bytes:
         return self._read(size)
 
+    @_follows_seek
     def read1(self, size: int = -1, /) -> bytes:
         return self._read(self.blocksize if size < 0 else size)
 
@@ -205,6 +229,7 @@ class File(io.BufferedIOBase):
                 self._position, self._lines = self._block_start, lines
             return line
 
+    @_follows_seek
     def readinto(self, buffer: Buffer, /) -> int:
         if memoryview(buffer).nbytes < self.blocksize:
             return super().readinto(buffer)
@@ -213,6 +238,7 @@ class File(io.BufferedIOBase):
             self._position += length
             return length
 
+    @_follows_seek
     def write(self, data: Buffer, /) -> int:
         with self._lock, memoryview(data) as view:
             if not view.c_contiguous:
@@ -237,6 +263,7 @@ class File(io.BufferedIOBase):
             self._check()
             return self._position
 
+    @_records_position
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         with self._lock:
             self._check()
@@ -353,7 +380,10 @@ class File(io.BufferedIOBase):
     def __reduce__(self) -> tuple[Any, ...]:
         if self.writable():
             raise TypeError("cannot pickle a file that is open for writing")
-        return self.fs.open, (self.path,), {"_position": self.tell()}
+        # The file may be closed: xarray opens it in a `with` block, and computes afterwards.
+        with self._lock:
+            self._end_lines()
+            return self.fs.open, (self.path,), {"_position": self._position}
 
 
 class BlockCacheFile(fsspec.spec.AbstractBufferedFile):  # type: ignore[misc]
