@@ -76,9 +76,12 @@ def ray() -> None:
 
     ray.init("local", num_cpus=2, include_dashboard=False, object_store_memory=200 << 20)
     fs = dfs.FileSystem()
-    ray.data.range(100_000, override_num_blocks=8).write_parquet("/table", filesystem=fs)
-    rows = ray.data.read_parquet("/table", filesystem=fs).to_pandas()
-    assert sorted(rows["id"]) == list(range(100_000))
+    # The second table has fewer files than the one that it replaces.
+    for count, blocks in ((100_000, 8), (50_000, 3)):
+        table = ray.data.range(count, override_num_blocks=blocks)
+        table.write_parquet("/table", filesystem=fs, mode="overwrite")
+        rows = ray.data.read_parquet("/table", filesystem=fs).to_pandas()
+        assert sorted(rows["id"]) == list(range(count))
     ray.shutdown()
     print(f"wrote and read {len(fs.ls('/table'))} files")
 

@@ -41,9 +41,12 @@ def sessions() -> list[Any]:
 
 
 class Script(subprocess.Popen[str]):
-    """Runs code in a new interpreter, where `pause()` waits for the test."""
+    """Runs code in a new interpreter, where `pause()` waits for the test.
 
-    def __init__(self, code: str) -> None:
+    `first` runs before dfs is imported.
+    """
+
+    def __init__(self, code: str, first: str = "") -> None:
         start = """
             import os, signal, sys, threading, time, dfs, fsspec
             signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -52,7 +55,7 @@ class Script(subprocess.Popen[str]):
                 print(message, flush=True)
                 sys.stdin.readline()
         """
-        arguments = [sys.executable, "-c", textwrap.dedent(start) + textwrap.dedent(code)]
+        arguments = [sys.executable, "-c", "\n".join(map(textwrap.dedent, (first, start, code)))]
         super().__init__(arguments, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True)
 
     def paused(self) -> str:
@@ -72,8 +75,8 @@ class Script(subprocess.Popen[str]):
         super().__exit__(*exception)
 
 
-def run_script(code: str) -> str:
-    with Script(code) as script:
+def run_script(code: str, first: str = "") -> str:
+    with Script(code, first) as script:
         return script.finish()
 
 

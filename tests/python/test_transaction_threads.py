@@ -2,6 +2,7 @@
 
 import _thread
 import asyncio
+import contextvars
 import queue
 import threading
 import warnings
@@ -91,6 +92,21 @@ def test_libraries_join(fs: dfs.FileSystem, library: str) -> None:
     with fs.transaction:
         write_table(fs, "/table", 3, library)
     assert all(fs.cat(path) != old[path] for path in old if not path.endswith(".json"))
+
+
+@pytest.mark.parametrize("library", ["pandas", "dask"])
+def test_libraries_join_through_their_argument(fs: dfs.FileSystem, library: str) -> None:
+    import dask.dataframe
+    import pandas
+
+    frame = pandas.DataFrame({"n": range(4)})
+    table = dask.dataframe.from_pandas(frame, 2) if library == "dask" else frame
+    own = dfs.FileSystem(timeout=30)
+
+    with own.transaction:
+        table.to_parquet("/table", filesystem=own)
+        assert fs.find("/") == []
+    assert pandas.read_parquet("dfs:///table").equals(frame)
 
 
 def test_threads_and_pools_join(fs: dfs.FileSystem) -> None:
@@ -187,15 +203,16 @@ def test_an_unknown_native_thread_warns(fs: dfs.FileSystem) -> None:
     assert fs.ls("/") == ["/file"]
 
 
-def test_an_earlier_thread_behind_a_queue_warns(fs: dfs.FileSystem) -> None:
-    paths: queue.Queue[str] = queue.Queue()
-    thread = threading.Thread(target=lambda: fs.touch(paths.get()))
+def test_an_earlier_thread_behind_a_queue_joins_only_with_the_context(fs: dfs.FileSystem) -> None:
+    work: queue.Queue[Work] = queue.Queue()
+    thread = threading.Thread(target=lambda: [work.get()() for _ in range(2)])
     thread.start()
 
-    with pytest.warns(RuntimeWarning, match="did not start this thread"), rolled_back(fs):
-        paths.put("/file")
+    with rolled_back(fs):
+        work.put(partial(fs.touch, "/kept"))
+        work.put(partial(contextvars.copy_context().run, fs.touch, "/dropped"))
         thread.join()
-    assert fs.ls("/") == ["/file"]
+    assert fs.ls("/") == ["/kept"]
 
 
 def test_another_object_warns_unless_it_was_chosen(fs: dfs.FileSystem) -> None:

@@ -213,3 +213,17 @@ def test_a_task_commits_its_own_file_whatever_it_inherits(fs: dfs.FileSystem) ->
     with pytest.warns(RuntimeWarning, match="its writer"):
         asyncio.run(main())
     assert fs.cat("/*") == {"/kept": b"new", "/left": b"new"}
+
+
+@pytest.mark.parametrize("read", ["cat", "cat_ranges", "head"])
+def test_an_update_of_its_own_write_warns(fs: dfs.FileSystem, read: str) -> None:
+    fs.pipe("/file", b"old")
+    arguments = (["/file"], 0, None) if read == "cat_ranges" else ("/file",)
+
+    with fs.transaction:
+        fs.pipe("/file", fs.cat("/file") + b" first")
+        fs.pipe("/file", b"second")
+        assert getattr(fs, read)(*arguments) in (b"old", [b"old"])
+        with pytest.warns(RuntimeWarning, match="does not read its own writes"):
+            fs.pipe("/file", b"third")
+    assert fs.cat("/file") == b"third"

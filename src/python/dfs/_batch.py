@@ -11,13 +11,16 @@ import threading
 import warnings
 from collections import deque
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
-from ._threads import Job, Worker, current_worker, has_finished
+from fsspec import AbstractFileSystem
 
-if TYPE_CHECKING:
-    from ._file import File
-    from ._transactions import Transaction
+from ._file import File
+from ._threads import Job, Place, Worker, current_worker, has_finished, has_returned, unbound_job
+
+_LOST_UPDATE = (
+    "may lose an update: it is written, read and written again, but a transaction does not read "
+    "its own writes; write a new directory without a transaction, and rename that"
+)
 
 # This process's transactions that have not ended, oldest first.
 unfinished: list[Batch] = []
@@ -32,15 +35,17 @@ class State(Enum):
 
 
 class Batch:
-    def __init__(self, transaction: Transaction) -> None:
-        self.transaction, self.fs = transaction, transaction.fs
-        self.owner, self.thread, self.pid = current_worker(), threading.get_ident(), os.getpid()
+    def __init__(self, fs: AbstractFileSystem, transaction: object) -> None:
+        self.fs, self.transaction = fs, transaction
+        self.owner, self.place, self.pid = current_worker(), Place(), os.getpid()
+        self.unbound_job = unbound_job()  # If so, `owner` is its thread, which outlives it.
         self.is_block = False  # Whether a `with` statement has yet to end it.
-        self.has_fed_queue = False
         self.files: deque[File] = deque()
         self._writers: dict[File, Worker] = {}
         # Files that other workers opened with `autocommit=False`, and may commit themselves.
         self._manual: dict[File, Worker] = {}
+        # For each path that it has written, whether that was read afterwards.
+        self._was_read: dict[str, bool] = {}
         self._state = State.OPEN
         self._warned: set[str] = set()
         self._lock = threading.RLock()
@@ -52,15 +57,21 @@ class Batch:
         with self._lock:
             # A notebook can run each cell in a new task, so the end of a task means nothing.
             needs_owner = not self.is_block and not isinstance(self.owner, asyncio.Task)
-            if self._state is State.OPEN and needs_owner and has_finished(self.owner):
+            if self._state is State.OPEN and needs_owner and self.has_owner_finished():
                 return State.SUSPENDED
             return self._state
 
     def is_own(self) -> bool:
         """Whether the caller began it, as opposed to having inherited it."""
         if isinstance(self.owner, asyncio.Task) and self.owner.done():
-            return self.thread == threading.get_ident()
-        return self.owner is current_worker()
+            return self.place.is_current()
+        return self.owner is current_worker() and not self._has_job_returned()
+
+    def has_owner_finished(self) -> bool:
+        return has_finished(self.owner) or self._has_job_returned()
+
+    def _has_job_returned(self) -> bool:
+        return (job := self.unbound_job) is not None and has_returned(job)
 
     def warn(self, path: str, problem: str) -> None:
         """Names only the first file with each problem, because a table can have thousands."""
@@ -82,6 +93,13 @@ class Batch:
             else:
                 self.files.append(file)
                 self._writers[file] = current_worker()
+                if self._was_read.get(file.path):
+                    self.warn(file.path, _LOST_UPDATE)
+                self._was_read[file.path] = False
+
+    def note_read(self, path: str) -> None:
+        if path in self._was_read:
+            self._was_read[path] = True
 
     def add_manual(self, file: File) -> None:
         with self._lock:
@@ -120,6 +138,7 @@ class Batch:
                     file.discard()
                 # Threads that outlive the transaction still refer to it.
                 self.files, self._writers, self._manual = deque(), {}, {}
+                self._was_read, self.unbound_job = {}, None
 
     def _warn_of_running_jobs(self) -> None:
         """A thread that outlives the block may be a service that just happened to start in it."""

@@ -381,6 +381,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
                 raise _error(errno.EEXIST, path)
             staged, handle = self._create(path, session.stage)
         elif kind == "r":
+            _transactions.note_reads(self, [path])
             handle = session.open(path, mode)
         else:
             handle = self._create(path, lambda name: session.open(name, mode))
@@ -392,12 +393,14 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
     def cat_file(
         self, path: Path, start: int | None = None, end: int | None = None, **kwargs: Any
     ) -> bytes:
+        name = self._strip_protocol(path)
+        _transactions.note_reads(self, [name])
         if start is None and end is None:
-            return _unwrap(self._session.read_many([self._strip_protocol(path)])[0])
+            return _unwrap(self._session.read_many([name])[0])
         if (start or 0) >= 0 and (end or 0) >= 0:
-            return _unwrap(self.cat_ranges([path], [start], [end])[0])
+            return _unwrap(self.cat_ranges([name], [start], [end])[0])
         # The size and the data must be those of one file, even if it is being replaced.
-        with closing(self._session.open(self._strip_protocol(path), "rb")) as handle:
+        with closing(self._session.open(name, "rb")) as handle:
             wanted = range(handle.size())[start:end]
             return handle.read(wanted.start, len(wanted))
 
@@ -417,6 +420,7 @@ class FileSystem(AbstractFileSystem, metaclass=_WithEnvironment):  # type: ignor
             (self._strip_protocol(path), start or 0, sys.maxsize if end is None else end)
             for path, start, end in zip(paths, starts, ends, strict=True)
         ]
+        _transactions.note_reads(self, (name for name, _, _ in ranges))
         batch = iter(self._session.read_ranges([each for each in ranges if min(each[1:]) >= 0]))
         results: list[bytes | OSError] = []
         for each in ranges:

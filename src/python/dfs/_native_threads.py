@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from traceback import walk_stack
 from types import FrameType
 
+from ._native import thread_id
+
 _FILE_PACKAGES = ("dfs.", "fsspec.", "pyarrow.")
 # The innermost frames of threads that wait for Python code, and hence not for a library.
 _IDLE = {
@@ -51,12 +53,12 @@ def _without_gc() -> Iterator[None]:
                 gc.enable()
 
 
-def _name(frame: FrameType) -> str:
+def function_name(frame: FrameType) -> str:
     return f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}"
 
 
 def _stack(innermost: FrameType) -> list[str]:
-    return [_name(frame) for frame, _ in walk_stack(innermost)]
+    return [function_name(frame) for frame, _ in walk_stack(innermost)]
 
 
 def is_native() -> bool:
@@ -74,7 +76,7 @@ def file_users() -> list[int]:
     threads = []
     for thread, innermost in sys._current_frames().items():
         names = _stack(innermost)
-        is_python = thread == threading.get_ident() or names[-1] == "threading._bootstrap"
+        is_python = thread == thread_id() or names[-1] == "threading._bootstrap"
         if not is_python and any(name.startswith(_FILE_PACKAGES) for name in names):
             threads.append(thread)
     return threads
@@ -86,7 +88,7 @@ def dataset_writers(path: str) -> list[int]:
     threads = []
     for thread, innermost in sys._current_frames().items():
         for frame, _ in walk_stack(innermost):
-            if _name(frame) == "pyarrow.dataset.write_dataset":
+            if function_name(frame) == "pyarrow.dataset.write_dataset":
                 base = str(frame.f_locals.get("base_dir")).removeprefix("dfs:").strip("/")
                 if path.startswith(f"/{base}/"):
                     threads.append(thread)
@@ -99,7 +101,7 @@ def possible_callers() -> list[int]:
     return [
         thread
         for thread, frame in sys._current_frames().items()
-        if thread != threading.get_ident()
-        and _name(frame) not in _IDLE
+        if thread != thread_id()
+        and function_name(frame) not in _IDLE
         and not is_library_call(frame)
     ]

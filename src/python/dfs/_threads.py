@@ -1,43 +1,69 @@
 """Tracks on whose behalf a thread works.
 
 asyncio passes context variables on to the tasks that it starts, but threads and thread pools do
-not, and Python does not record who gave them their work. So, like OpenTelemetry, this module wraps
-the methods that hand work to another thread. The wrappers propagate only `scope`.
+not, and Python does not record who gave them their work. So `_wrappers` hands their functions over
+as `Bound` ones, which propagate only `scope`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import os
-import queue
+import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial, wraps
-from multiprocessing.pool import ThreadPool
-from typing import TYPE_CHECKING, Any, TypeAlias
+from functools import partial
+from traceback import walk_stack
+from types import FrameType
+from typing import Any, TypeAlias
 
-if TYPE_CHECKING:
-    from ._batch import Batch
+from ._native import thread_id
+from ._native_threads import function_name
 
-Function = Callable[..., Any]
-# The transactions that some code has inherited or begun. The innermost is last.
-Scope: TypeAlias = "tuple[Batch, ...]"
 Worker: TypeAlias = "asyncio.Task[Any] | Job | threading.Thread"
 
-scope: ContextVar[Scope] = ContextVar("dfs_transactions", default=())
-# By thread ID, because one thread cannot read the context variables of another.
+_EXECUTOR_JOB = "concurrent.futures.thread.run"
+_POOL_LOOPS = {f"multiprocessing.pool.{name}" for name in ("worker", "mapstar", "starmapstar")}
+
+# The transactions that some code has inherited or begun. The innermost is last.
+scope: ContextVar[tuple[Any, ...]] = ContextVar("dfs_transactions", default=())
+# By thread or greenlet, because one thread cannot read the context variables of another.
 _jobs: dict[int, Job] = {}
+
+
+def _current_greenlet() -> Any:
+    """None, unless gevent or eventlet has replaced Python's threads with greenlets."""
+    is_patched = threading.get_ident() != thread_id()
+    return module.getcurrent() if is_patched and (module := sys.modules.get("greenlet")) else None
+
+
+def is_spawned_greenlet() -> bool:
+    greenlet = _current_greenlet()
+    return greenlet is not None and greenlet.parent is not None
+
+
+class Place:
+    """Where the caller runs: a thread of the operating system, and perhaps one of its greenlets."""
+
+    def __init__(self) -> None:
+        self.thread, self._greenlet = thread_id(), _current_greenlet()
+
+    def is_running_on(self, thread: int) -> bool:
+        greenlet = self._greenlet
+        is_paused = greenlet is not None and (greenlet.dead or greenlet.gr_frame is not None)
+        return thread == self.thread and not is_paused
+
+    def is_current(self) -> bool:
+        return self.is_running_on(thread_id())
 
 
 class Job:
     """One call of a function that was handed to another thread."""
 
-    def __init__(self, inherited: Scope) -> None:
-        self.inherited, self.is_done = inherited, False
+    def __init__(self, inherited: tuple[Any, ...]) -> None:
+        self.inherited, self.place, self.is_done = inherited, Place(), False
 
 
 def current_worker() -> Worker:
@@ -53,14 +79,46 @@ def has_finished(worker: Worker) -> bool:
     return worker.is_done if isinstance(worker, Job) else worker.done()
 
 
-def inherited_by(thread: int) -> Scope:
-    return job.inherited if (job := _jobs.get(thread)) else ()
+def inherited_by(thread: int) -> tuple[Any, ...]:
+    running = (job for job in _jobs.copy().values() if job.place.is_running_on(thread))
+    return next((job.inherited for job in running), ())
 
 
-class _Bound:
+def unbound_job() -> FrameType | None:
+    """The frame of the caller's job, if a thread pool got that before there were wrappers.
+
+    Such a job has no `Job`, and shares its context with the others of its thread.
+    """
+    # The workers of a process pool run the same loops, in their main threads.
+    if threading.current_thread() is threading.main_thread():
+        return None
+
+    callee = None
+    for frame, _ in walk_stack(sys._getframe()):
+        if frame.f_code is Bound.__call__.__code__:
+            break
+        if (name := function_name(frame)) == _EXECUTOR_JOB:
+            return frame
+        # A `ThreadPool` whose threads were bound is newer than the wrappers.
+        if name in _POOL_LOOPS and threading.get_ident() not in _jobs:
+            return callee
+        callee = frame
+    return None
+
+
+def has_returned(frame: FrameType) -> bool:
+    """Only `clear` can tell, even for the frame of a paused greenlet."""
+    try:
+        frame.clear()
+    except RuntimeError:
+        return False
+    return True
+
+
+class Bound:
     """A function that runs in the scope of the code that handed it over."""
 
-    def __init__(self, function: Function) -> None:
+    def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__, self._scope = function, scope.get()
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -83,66 +141,4 @@ class _Bound:
         return partial, (self.__wrapped__,)
 
 
-def _wrap_start(start: Function) -> Function:
-    def wrapper(self: threading.Thread, /, *args: Any, **kwargs: Any) -> Any:
-        if scope.get() and self.ident is None:
-            bound = _Bound(self.run)
-
-            def run() -> None:
-                vars(self).pop("run", None)  # Breaks the reference cycle.
-                bound()
-
-            vars(self)["run"] = run
-        return start(self, *args, **kwargs)
-
-    return wrapper
-
-
-def _wrap_submit(submit: Function) -> Function:
-    def wrapper(self: object, function: Function, /, *args: Any, **kwargs: Any) -> Any:
-        return submit(self, _Bound(function), *args, **kwargs)
-
-    return wrapper
-
-
-def _wrap_functions(method: Function) -> Function:
-    """Binds callbacks too, because they can submit further work, as those of joblib do."""
-    names = list(inspect.signature(method).parameters)
-
-    def bind(name: str, value: Any) -> Any:
-        is_function = name in ("fn", "func", "callback", "error_callback") and callable(value)
-        return _Bound(value) if is_function else value
-
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        keywords = {name: bind(name, value) for name, value in kwargs.items()}
-        return method(*map(bind, names, args), *args[len(names) :], **keywords)
-
-    return wrapper
-
-
-def _wrap_put(put: Function) -> Function:
-    """A queue can feed a worker or an independent logger, so it is only a reason to warn."""
-
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        for batch in scope.get():
-            batch.has_fed_queue = True
-        return put(*args, **kwargs)
-
-    return wrapper
-
-
-def _patch(owner: type, wrap: Callable[[Function], Function], *names: str) -> None:
-    for name in names:
-        method = getattr(owner, name)
-        setattr(owner, name, wraps(method)(wrap(method)))
-
-
-# This cannot wait for the first transaction. If a pool's job abandoned that one, it would collect
-# the writes of the jobs that were already queued.
-_patch(threading.Thread, _wrap_start, "start")
-_patch(ThreadPoolExecutor, _wrap_submit, "submit")
-_patch(Future, _wrap_functions, "add_done_callback")
-_patch(ThreadPool, _wrap_functions, "apply_async", "map_async", "starmap_async")
-_patch(ThreadPool, _wrap_functions, "map", "starmap", "imap", "imap_unordered")
-_patch(queue.Queue, _wrap_put, "put")
 os.register_at_fork(after_in_child=_jobs.clear)

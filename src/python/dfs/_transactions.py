@@ -10,59 +10,81 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-import threading
 import warnings
 from collections import deque
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import fsspec.transaction
+from fsspec import AbstractFileSystem
 
-from . import _native_threads
+from . import _native_threads, _wrappers
 from ._batch import Batch, State, unfinished
-from ._threads import Scope, has_finished, inherited_by, scope
+from ._file import File
+from ._native import thread_id
+from ._threads import inherited_by, is_spawned_greenlet, scope, unbound_job
 
-if TYPE_CHECKING:
-    from ._file import File
-    from ._file_system import FileSystem
+Scope = tuple[Batch, ...]
 
 _OUTSIDE = "is written outside the transaction, because "
 _ROLLED_BACK = _OUTSIDE + "that was rolled back before this worker had finished"
 _SUSPENDED = _OUTSIDE + "start_transaction() seems to be abandoned; use `with fs.transaction`"
-_OTHER_OBJECT = _OUTSIDE + "its writer has another file system object; pass it `fs`, not a URL"
-_OTHER_THREAD = _OUTSIDE + "that did not start this thread, although it may have queued its work"
+_OTHER_OBJECT = _OUTSIDE + "its writer has another file system object, perhaps made for a URL"
+_GREENLET = _OUTSIDE + "a greenlet does not inherit transactions, although a thread does"
+_SAVED_METHOD = _OUTSIDE + "its job may come from a `submit` or `map` saved before the first one"
 _OTHER_TASK = _OUTSIDE + "the task or cell that started it has ended; use `with fs.transaction`"
 _UNKNOWN = "it is unclear for whom a library writes it; give each thread its own FileSystem"
 
 
-def _of(fs: FileSystem, batches: Iterable[Batch]) -> list[Batch]:
+def _of(fs: AbstractFileSystem, batches: Iterable[Batch]) -> list[Batch]:
     return [each for each in tuple(batches) if each.fs is fs and each.pid == os.getpid()]
 
 
-def _innermost(fs: FileSystem, batches: Scope) -> Batch | None:
+def _innermost(fs: AbstractFileSystem, batches: Scope) -> Batch | None:
     return next((each for each in reversed(_of(fs, batches)) if each.state is State.OPEN), None)
 
 
-def current(fs: FileSystem) -> Batch | None:
-    """The transaction that the caller has begun or inherited."""
-    return _innermost(fs, scope.get())
+def _scope() -> Scope:
+    """The transactions that the caller has begun or inherited."""
+    batches: Scope = scope.get()
+    if not batches or not (job := unbound_job()):
+        return batches
+
+    # The context of an unbound job also has the transactions of its thread, and of earlier jobs.
+    here = [each for each in batches if each.place.is_current()]
+    of_other_jobs = [each for each in here if each.unbound_job not in (None, job)]
+    foreign = {*inherited_by(thread_id()), *of_other_jobs}
+    return tuple(each for each in batches if each not in foreign)
 
 
-def for_write(fs: FileSystem, path: str) -> Batch | None:
+def current(fs: AbstractFileSystem) -> Batch | None:
+    return _innermost(fs, _scope())
+
+
+def note_reads(fs: AbstractFileSystem, paths: Iterable[str]) -> None:
+    if unfinished and (batch := current(fs)):
+        for path in paths:
+            batch.note_read(path)
+
+
+def for_write(fs: AbstractFileSystem, path: str) -> Batch | None:
     """The transaction that a new file joins. Warns if the program may expect another answer."""
-    batches = scope.get()
+    batches = _scope()
     if not batches and not unfinished:
         return None
 
-    if not batches and _native_threads.is_native():
+    is_unknown = not batches and _native_threads.is_native()
+    if is_unknown and not is_spawned_greenlet():
         batches = _scope_of_library(fs, path)
-    elif not current(fs):
+    elif not _innermost(fs, batches):
         for each in _of(fs, unfinished):
-            if each.has_fed_queue and threading.current_thread() is not threading.main_thread():
-                each.warn(path, _OTHER_THREAD)
+            if is_unknown:
+                each.warn(path, _GREENLET)
             elif each not in batches and not each.is_block and each.is_own():
                 # Jupyter drops the context of a cell that uses `await`.
                 each.warn(path, _OTHER_TASK)
+            elif unbound_job() and _wrappers.can_be_bypassed():
+                each.warn(path, _SAVED_METHOD)
 
     batch = _innermost(fs, batches)
     for each in reversed(batches):
@@ -73,13 +95,13 @@ def for_write(fs: FileSystem, path: str) -> Batch | None:
     return batch
 
 
-def _bypass(batch: Batch, fs: FileSystem, path: str) -> None:
+def _bypass(batch: Batch, fs: AbstractFileSystem, path: str) -> None:
     """Handles a write that is in the scope of `batch`, but does not join it."""
     if batch.fs is not fs:
         # fsspec caches an object for each thread, process and set of options, so the program may
         # not have chosen this one.
         is_twin = fs._options.nodes == batch.fs._options.nodes and fs._cache.get(fs._fs_token) is fs
-        is_chosen = batch.fs._skips_cache and batch.thread == threading.get_ident()
+        is_chosen = batch.fs._skips_cache and batch.place.is_current()
         if is_twin and not is_chosen and batch.state is State.OPEN:
             batch.warn(path, _OTHER_OBJECT)
     elif batch.state is State.DISCARDED and not batch.is_own():
@@ -93,7 +115,7 @@ def _possible_scopes(thread: int) -> list[Scope]:
     """The scope of another thread. Of its asyncio tasks, only the owners' scopes are known."""
     known, of_other_tasks = inherited_by(thread), []
     is_certain = False
-    for batch in [each for each in unfinished.copy() if each.thread == thread]:
+    for batch in [each for each in unfinished.copy() if each.place.is_running_on(thread)]:
         if not isinstance(batch.owner, asyncio.Task) or batch.owner.done():
             known += (batch,)
         elif batch.owner is asyncio.current_task(batch.owner.get_loop()):
@@ -104,11 +126,12 @@ def _possible_scopes(thread: int) -> list[Scope]:
     return [known] if is_certain else [known, *((*known, each) for each in of_other_tasks)]
 
 
-def _scope_of_library(fs: FileSystem, path: str) -> Scope:
+def _scope_of_library(fs: AbstractFileSystem, path: str) -> Scope:
     """A native thread works for the thread that has called its library."""
     candidates = _of(fs, unfinished)
     writers = _native_threads.dataset_writers(path)
-    callers = writers or _native_threads.possible_callers() or [each.thread for each in candidates]
+    owners = [each.place.thread for each in candidates]
+    callers = writers or _native_threads.possible_callers() or owners
     scopes = {_innermost(fs, each): each for thread in callers for each in _possible_scopes(thread)}
     batches = [batch for batch in scopes if batch]
 
@@ -127,7 +150,7 @@ def _scope_of_library(fs: FileSystem, path: str) -> Scope:
 class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
     """Begins and ends the caller's transaction. Threads may share it."""
 
-    def __init__(self, fs: FileSystem, **kwargs: Any) -> None:
+    def __init__(self, fs: AbstractFileSystem, **kwargs: Any) -> None:
         self.fs = fs
         self._was_started = False
 
@@ -136,7 +159,8 @@ class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
         return batch.files if (batch := current(self.fs)) else deque()
 
     def _begin(self) -> Batch:
-        batch, self._was_started = Batch(self), True
+        _wrappers.install()
+        batch, self._was_started = Batch(self.fs, self), True
         scope.set((*scope.get(), batch))
         self._forget_ended()
         return batch
@@ -155,7 +179,7 @@ class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
             return
 
         for batch in self._without_block():
-            if batch.is_own() or has_finished(batch.owner):
+            if batch.is_own() or batch.has_owner_finished():
                 files = batch.pending()
                 batch.complete(commit=False)
                 if files:
@@ -168,7 +192,7 @@ class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
             batches = [each for each in batches if each.transaction is self]
         # Another thread may end a transaction, unless it is a block's.
         allowed = [each for each in batches if each.is_own() or not each.is_block]
-        in_scope = [each for each in allowed if each in scope.get()]
+        in_scope = [each for each in allowed if each in _scope()]
         # A stranger's error handler must not silently discard the files of another thread.
         is_deliberate = commit or self._was_started
         is_handed_over = len(allowed) == 1 and is_deliberate

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from fsspec import Callback
-
-if TYPE_CHECKING:
-    from ._file_system import FileSystem
+from fsspec import AbstractFileSystem, Callback
 
 _BATCH_FILES = 64
 # `get` reads this much of every file. The cache still has it if the file turns out to be larger.
@@ -19,7 +16,7 @@ _SMALL_BYTES = 512 << 10
 class Transfer:
     """Stands in for the file system in fsspec's `put` or `get`, to learn which files they copy."""
 
-    def __init__(self, fs: FileSystem, callback: Callback, options: dict[str, Any]) -> None:
+    def __init__(self, fs: AbstractFileSystem, callback: Callback, options: dict[str, Any]) -> None:
         self._fs, self._callback, self._options = fs, callback, options
         self._pairs: list[tuple[Any, Any]] = []
 
