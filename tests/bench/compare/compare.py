@@ -27,6 +27,7 @@ HERE = Path(__file__).resolve().parent
 TOP = HERE.parents[2]
 # A row that seems worse runs up to this often on both builds, and is judged by its medians.
 RUNS_MAX = 5
+OTHER_COLUMNS = ["durable", *PEERS]
 
 # The samples of one row, by column.
 Columns = dict[str, list[Sample]]
@@ -39,7 +40,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--list", action="store_true", help="only print the names of the rows")
     add("--new", type=Path, metavar="DIR", help="its programs; by default builds this checkout")
     add("--old", type=Path, metavar="DIR", help="its programs; by default builds the last release")
-    add("--also", action="append", default=[], choices=["durable", *PEERS], help="add a column")
+    add("--also", action="append", default=[], choices=OTHER_COLUMNS, help="add a column")
     add("--tables", action="store_true", help="print the manual's tables, instead of comparing")
     add("--runs", type=int, default=1, help="run each row at least this often")
     add("--jobs", type=int, help="the rows that run at once; by default two per CPU")
@@ -101,7 +102,8 @@ def version_of(programs: Path) -> str:
 class Runner:
     def __init__(self, args: argparse.Namespace, prices: Sequence[Price]) -> None:
         self.args, self.prices = args, prices
-        self.columns = ["new", *args.also] if args.tables else ["old", "new", *args.also]
+        builds = ["new"] if args.tables else ["old", "new"]
+        self.columns = builds + [column for column in OTHER_COLUMNS if column in args.also]
 
     def sample(self, row: str, column: str, number: int) -> Sample:
         programs = self.args.old if column == "old" else self.args.new
@@ -158,7 +160,7 @@ class Runner:
 def print_row(row: str, results: Columns, verdict: Verdict) -> None:
     def cell(measure: str) -> str:
         values = [typical(samples, measure) for samples in results.values()]
-        return "".join("      -" if value is None else f"{value:7.0f}" for value in values)
+        return "".join("-".rjust(8) if value is None else f"{value:8.0f}" for value in values)
 
     print(f"{row:21}", *map(cell, MEASURES), sep=" |")
     for kind, findings in ("WORSE", verdict.faults), ("note", verdict.notes):
@@ -190,7 +192,7 @@ def main() -> None:
     old_release = args.old and version_of(args.old)
     runner = Runner(args, [price for price in prices if price.release == old_release])
 
-    headings = "".join(f"{column:>7}" for column in runner.columns)
+    headings = "".join(f"{column:>8}" for column in runner.columns)
     print(" " * 21, *(f"{measure:>{len(headings)}}" for measure in MEASURES), sep=" |")
     print(" " * 21, *[headings] * len(MEASURES), sep=" |", flush=True)
 

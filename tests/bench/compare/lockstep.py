@@ -1,7 +1,7 @@
 """A network that moves in steps, so that round trips are counted instead of timed.
 
 In each step, all frames that the hosts have sent travel one hop, so a round trip is two steps. A
-step is held back until no process has anything left to do. Slow or busy CPUs therefore make the
+step is held back until each host has done what it can. Slow or busy CPUs therefore make the
 steps longer, but hardly change their number.
 """
 
@@ -11,7 +11,7 @@ import select
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from delay import FRAME_BYTES_MAX, TapHost
 
@@ -33,16 +33,21 @@ def payload_bytes(frame: bytes) -> int:
     return len(frame) - tcp_offset - 4 * (frame[tcp_offset + 12] >> 4)
 
 
-def cpu_times() -> dict[int, int]:
-    """The CPU time of each other process in this PID namespace."""
-    times = {}
-    for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
+def processes(namespaces: Collection[int]) -> dict[int, int]:
+    """The processes in these network namespaces, each with its namespace."""
+    found = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
-            # The value of clock_getcpuclockid(3), which Python lacks.
-            times[pid] = time.clock_gettime_ns(~pid << 3 | 2)
+            if (namespace := os.stat(f"/proc/{name}/ns/net").st_ino) in namespaces:
+                found[int(name)] = namespace
+    return found
 
-    del times[os.getpid()]
-    return times
+
+def cpu_time(pid: int) -> int | None:
+    with contextlib.suppress(OSError):
+        # The value of clock_getcpuclockid(3), which Python lacks.
+        return time.clock_gettime_ns(~pid << 3 | 2)
+    return None
 
 
 def is_runnable(pid: int) -> bool:
@@ -57,18 +62,17 @@ def is_runnable(pid: int) -> bool:
     return False
 
 
-def busy_processes() -> Iterator[int]:
-    before = cpu_times()
-    yield from filter(is_runnable, before)
+def busy_among(namespaces: Collection[int]) -> set[int]:
+    """Those of the network namespaces in which a process has something to do."""
+    members = processes(namespaces)
+    before = {pid: cpu_time(pid) for pid in members}
+    busy = {namespace for pid, namespace in members.items() if is_runnable(pid)}
 
     # A program and its mount can wake each other so that each is asleep when it is examined.
-    yield from (pid for pid, nanos in cpu_times().items() if nanos != before.get(pid))
-
-
-def network_namespace(pid: int) -> int | None:
-    with contextlib.suppress(OSError):
-        return os.stat(f"/proc/{pid}/ns/net").st_ino
-    return None
+    for pid, namespace in members.items():
+        if (nanos := cpu_time(pid)) is None or nanos != before[pid]:
+            busy.add(namespace)
+    return busy
 
 
 class Network:
@@ -122,15 +126,16 @@ class Network:
             self.stepped.wait_for(lambda: self.steps >= end)
 
     def await_idle_hosts(self) -> list[TapHost]:
-        """Waits until all hosts are idle. Returns those that are, if that takes too long."""
+        """Waits until each host has been idle. Returns those that have, if that takes too long."""
         deadline = time.monotonic() + HOLD_SECONDS_MAX
-        while time.monotonic() < deadline:
-            if not any(busy_processes()):
-                return self.hosts
-            time.sleep(RECHECK_SECONDS)
+        hosts = {os.stat(f"/run/netns/{host.name}").st_ino: host for host in self.hosts}
 
-        busy = set(map(network_namespace, busy_processes()))
-        return [it for it in self.hosts if os.stat(f"/run/netns/{it.name}").st_ino not in busy]
+        busy = busy_among(hosts)
+        while busy and time.monotonic() < deadline:
+            time.sleep(RECHECK_SECONDS)
+            busy = busy_among(busy)
+
+        return [host for namespace, host in hosts.items() if namespace not in busy]
 
     def collect(self) -> None:
         for host in self.hosts:
