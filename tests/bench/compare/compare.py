@@ -27,6 +27,7 @@ HERE = Path(__file__).resolve().parent
 TOP = HERE.parents[2]
 # A row that seems worse runs up to this often on both builds, and is judged by its medians.
 RUNS_MAX = 5
+ROW_SECONDS_MAX = 900
 OTHER_COLUMNS = ["durable", *PEERS]
 
 # The samples of one row, by column.
@@ -113,10 +114,14 @@ class Runner:
         # The caller's settings for dfs, git or pip must not reach the programs.
         kept = ["PATH", "PYTHONPATH", "RUST_LOG"]
         environment = {name: os.environ[name] for name in kept if name in os.environ}
-        result = subprocess.run(
-            isolated(*arguments, signal="TERM"),
-            env=environment, capture_output=True, text=True, start_new_session=True,
-        )
+        try:
+            result = subprocess.run(
+                isolated(*arguments, signal="TERM"), env=environment, start_new_session=True,
+                capture_output=True, text=True, timeout=ROW_SECONDS_MAX,
+            )
+        except subprocess.TimeoutExpired:
+            return Sample(problem="it timed out")
+
         if result.returncode:
             return Sample(problem=f"the hosts did not start: {result.stderr[-500:]}")
         return Sample(**json.loads(result.stdout))
@@ -177,6 +182,8 @@ def main() -> None:
 
     if args.modules:
         load_modules(args.modules)
+    if os.geteuid() != 0 or not all(map(os.path.exists, ["/dev/fuse", "/dev/net/tun"])):
+        sys.exit("the comparison needs root, /dev/fuse and /dev/net/tun")
     if "moosefs" in args.also and not has_moosefs():
         sys.exit("MooseFS needs moosefs-master, moosefs-chunkserver and moosefs-client")
     if "nfs" in args.also and not has_nfs():

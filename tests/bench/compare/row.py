@@ -12,22 +12,15 @@ from situations import SITUATIONS
 from testbed import Failure, Testbed
 from workloads import PROGRAMS
 
-ROW_SECONDS_MAX = 900
 
-
-def stop(number: int, _frame: object) -> None:
-    # A second signal would interrupt the cleanup.
-    for other in signal.SIGINT, signal.SIGTERM:
-        signal.signal(other, signal.SIG_IGN)
-    raise Failure("it timed out" if number == signal.SIGALRM else "it was interrupted")
+def stop(_number: int, _frame: object) -> None:
+    raise Failure("it was interrupted")
 
 
 def main() -> None:
     row, column, programs, logs = sys.argv[1:]
     name, situation = row.split("/")
-    for number in signal.SIGINT, signal.SIGTERM, signal.SIGALRM:
-        signal.signal(number, stop)
-    signal.alarm(ROW_SECONDS_MAX)
+    signal.signal(signal.SIGTERM, stop)
 
     os.umask(0o022)
     options = "durable" if column == "durable" else "rw"
@@ -49,9 +42,11 @@ def main() -> None:
         for log in bed.scratch.glob("host*/*log"):
             shutil.copyfile(log, Path(logs, f"{log.parent.name}-{log.name}"))
 
-    print(json.dumps(vars(bed.sample)), flush=True)
-    # Threads may still wait for programs, which end with this process.
-    os._exit(0)
+    try:
+        print(json.dumps(vars(bed.sample)), flush=True)
+    finally:
+        # A normal exit would wait for threads that may never end.
+        os._exit(0)
 
 
 if __name__ == "__main__":

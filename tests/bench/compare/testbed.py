@@ -4,6 +4,7 @@ import json
 import os
 import re
 import select
+import signal
 import subprocess
 import sys
 import threading
@@ -11,7 +12,7 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from delay import TapHost
@@ -81,6 +82,7 @@ class Testbed(Comparison):
         self.sample = Sample()
         self.checks: list[tuple[str, int]] = []
         self.clients: list[TapHost] = []
+        self.jobs: list[Job] = []
         self.mount_command: list[str | Path] = []
         self.is_dfs = False
 
@@ -115,9 +117,20 @@ class Testbed(Comparison):
                 if error := checker.attempt("check", name, count):
                     raise Failure(f"wrong result: {error}")
         finally:
-            # This aborts the calls in progress, which could otherwise keep processes from dying.
-            for host in self.clients:
-                subprocess.run(["umount", "-flc", host.point], stderr=subprocess.DEVNULL)
+            self.stop_clients()
+
+    def stop_clients(self) -> None:
+        """A process with open files could hang for good, if its network went away first."""
+        self.network.unplugged.clear()
+        for job in self.jobs:
+            with suppress(ProcessLookupError):
+                os.killpg(job.process.pid, signal.SIGKILL)
+
+        # This aborts the calls in progress.
+        for host in self.clients:
+            subprocess.run(["umount", "-flc", host.point], stderr=subprocess.DEVNULL)
+        for job in self.jobs:
+            job.process.wait(REPLY_SECONDS_MAX)
 
     def job(self, host: TapHost | None = None) -> Job:
         """Starts a worker in the shared tree, by default on a new host."""
@@ -126,7 +139,8 @@ class Testbed(Comparison):
             host.client = host.start(*self.mount_command, host.point)
             wait_for("the mount", host.point.is_mount)
 
-        return Job(host, self.name, host.point / "tree")
+        self.jobs.append(Job(host, self.name, host.point / "tree"))
+        return self.jobs[-1]
 
     def dfs_command(self, *arguments: str | Path) -> None:
         program = Path(self.mount_command[0]).with_name("dfs")
