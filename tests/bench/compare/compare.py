@@ -44,14 +44,14 @@ def parse_arguments() -> argparse.Namespace:
     add("--also", action="append", default=[], choices=OTHER_COLUMNS, help="add a column")
     add("--tables", action="store_true", help="print the manual's tables, instead of comparing")
     add("--runs", type=int, default=1, help="run each row at least this often")
-    add("--jobs", type=int, help="the rows that run at once; by default two per CPU")
+    add("--jobs", type=int, help="the rows that run at once; by default three per CPU")
     add("--json", type=Path, metavar="FILE", help="write all samples there")
     add("--logs", type=Path, metavar="DIR", help="keep the logs of all hosts there")
     add("--modules", type=Path, metavar="DIR", help="under tests/kernels/boot: its modules")
     args = parser.parse_args()
 
     if args.jobs is None:
-        args.jobs = 2 * len(os.sched_getaffinity(0))
+        args.jobs = 3 * len(os.sched_getaffinity(0))
     if args.runs < 1 or args.jobs < 1:
         parser.error("--runs and --jobs must be positive")
     if args.tables and args.old:

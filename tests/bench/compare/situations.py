@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from testbed import Job, Testbed
+from testbed import Job, Round, Testbed
 from workloads import Tasks
 
 WRITERS = 4
@@ -30,6 +30,10 @@ def start(bed: Testbed, maker: Job, job: Job) -> None:
     make_tree(maker)
     maker.do("prepare", NAME, bed.program.count)
     job.do("shell", "true")
+
+    if bed.program.warm_up_rounds:
+        # Otherwise the caches would last only until the files' delegations are returned.
+        time.sleep(FILES_RETURNED_SECONDS)
     for number in range(bed.program.warm_up_rounds):
         job.do("run", f"warm-up-{number}", bed.program.count)
 
@@ -76,18 +80,31 @@ def beside(command: str, bed: Testbed) -> None:
     bed.measure(rounds, beside=(other, command))
 
 
-def several(bed: Testbed) -> None:
-    """Several hosts run the program at once. Each gets its input from another."""
+def start_writers(bed: Testbed, count: int) -> list[Round]:
+    """Returns a round for each of several hosts, whose input another of them has made."""
     jobs = [bed.job() for _ in range(WRITERS)]
+    rounds = [(job, f"round-{number}", count) for number, job in enumerate(jobs)]
+
+    make_tree(jobs[0])
+    for number, (_, name, _) in enumerate(rounds):
+        jobs[number - 1].do("prepare", name, count)
+    return rounds
+
+
+def several(bed: Testbed) -> None:
+    """Several hosts run the program at once."""
     count = bed.program.count
     if isinstance(bed.program, Tasks):
         count = min(count, SHARED_TASKS_MAX)
 
-    make_tree(jobs[0])
-    for number in range(WRITERS):
-        jobs[number - 1].do("prepare", f"round-{number}", count)
+    rounds = start_writers(bed, count)
     time.sleep(FILES_RETURNED_SECONDS)
-    bed.measure(*([(job, f"round-{number}", count)] for number, job in enumerate(jobs)))
+    bed.measure(*([it] for it in rounds))
+
+
+def racing(bed: Testbed) -> None:
+    """The same at full speed and with more tasks, to provoke races."""
+    bed.race(start_writers(bed, bed.program.count))
 
 
 def turns(bed: Testbed) -> None:
@@ -146,6 +163,7 @@ SITUATIONS: dict[str, Callable[[Testbed], None]] = {
     # or keeps adding files to its top.
     "growing": partial(beside, "echo sample >$(mktemp -p .)"),
     "several": several,
+    "racing": racing,
     "turns": turns,
     "neighbor": neighbor,
     "saved": partial(after_command, "save {local}/saves"),
@@ -177,19 +195,19 @@ PAIRS = {
     "create-guest": "several",
     "create-sync": "alone",
     "append-sync": "alone turns",
-    "rename": "alone used several turns evicted",
+    "rename": "alone used several racing turns evicted",
     "mkdir": "several",
     "unlink": "several",
     "lock": "turns",
     "hashed-cache": "several",
-    "queue": "several",
-    "publish": "alone several",
+    "queue": "several racing",
+    "publish": "racing",
     "loader": "made growing",
     "sqlite": "alone turns saved evicted",
-    "sqlite-wal": "alone turns",
+    "sqlite-wal": "alone racing turns",
     "checkpoint": "evicted",
     "array-scan": "alone listed saved du",
     "array-fill": "alone several",
-    "delta": "alone several",
+    "delta": "alone turns several",
 }
 ROWS = [f"{program}/{it}" for program, situations in PAIRS.items() for it in situations.split()]

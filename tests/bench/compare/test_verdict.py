@@ -41,6 +41,10 @@ class Thresholds(unittest.TestCase):
     def test_errors_in_a_minority_of_runs_count(self) -> None:
         self.assertTrue(is_worse(sample(), sample(errors=9), sample(), sample()))
 
+    def test_a_row_may_have_only_errors(self) -> None:
+        self.assertFalse(is_worse(Sample({"errors": 0}), Sample({"errors": 0})))
+        self.assertTrue(is_worse(Sample({"errors": 0}), Sample({"errors": 3})))
+
 
 class Problems(unittest.TestCase):
     def test_one_wrong_result_fails(self) -> None:

@@ -195,6 +195,13 @@ class Testbed(Comparison):
             "errors": failed_calls,
         }
 
+    def race(self, rounds: Sequence[Round]) -> None:
+        """Runs the rounds concurrently, without steps. Costs then vary, so only errors count."""
+        self.checks += [(name, count) for _, name, count in rounds]
+        list(ThreadPoolExecutor(len(rounds)).map(lambda it: self.run_rounds([it], 0), rounds))
+
+        self.sample.counts = {"errors": sum(job.failed_calls for job, _, _ in rounds)}
+
     def run_rounds(self, rounds: Sequence[Round], pause_steps: int) -> int:
         """Returns the number of steps for which the jobs waited."""
 

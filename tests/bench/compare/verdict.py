@@ -15,7 +15,7 @@ NOISE = {"trips": 5, "requests": 15, "KiB": 64, "errors": 2}
 class Sample:
     """One run of a row."""
 
-    # By measure. Empty if the run ended before the measurement.
+    # By measure, for those that the row has. Empty if the run ended before the measurement.
     counts: dict[str, float] = field(default_factory=dict)
     operations: int = 0
     # A wrong result, an exit code other than 0, or whatever else ended the run.
@@ -71,7 +71,7 @@ def first_problem(samples: Sequence[Sample]) -> str:
 
 
 def typical(samples: Sequence[Sample], measure: str) -> float | None:
-    values = [sample.counts[measure] for sample in samples if sample.counts]
+    values = [sample.counts[measure] for sample in samples if measure in sample.counts]
     if not values:
         return None
 
@@ -95,7 +95,9 @@ def judge(old: Sequence[Sample], new: Sequence[Sample], prices: Sequence[Price])
     verdict = Verdict()
     for measure in MEASURES:
         before, after = typical(old, measure), typical(new, measure)
-        assert before is not None and after is not None
+        if before is None or after is None:
+            continue
+
         price = next((it for it in prices if it.measure == measure), None)
         change = f"{measure} rose from {before:.0f} to {after:.0f}"
 

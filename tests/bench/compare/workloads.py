@@ -15,8 +15,9 @@ import sqlite3
 import subprocess
 import sys
 import tarfile
+import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -287,18 +288,27 @@ class Queue(Tasks):
 class Publish(Tasks):
     """Fills tmp/KEY and renames it to done/KEY, while a monitor reads the newest results."""
 
+    count = 200
+    # The rest of a task's work, during which monitors can see its directory in tmp.
+    WORK_SECONDS = 0.03
+
     def set_up(self) -> None:
         self.shell("mkdir tmp done")
 
-    def task(self, key: str) -> None:
+    def run(self, name: str, count: int) -> None:
         with ThreadPoolExecutor(1) as pool:
-            monitor = pool.submit(self.monitor)
-            os.mkdir(f"tmp/{key}")
-            write(f"tmp/{key}/result", content(key))
-            os.rename(f"tmp/{key}", f"done/{key}")
-            monitor.result()
+            worker = pool.submit(super().run, name, count)
+            while not wait([worker], timeout=0.01).done:
+                self.read_newest()
+        worker.result()
 
-    def monitor(self) -> None:
+    def task(self, key: str) -> None:
+        os.mkdir(f"tmp/{key}")
+        write(f"tmp/{key}/result", content(key))
+        time.sleep(self.WORK_SECONDS)
+        os.rename(f"tmp/{key}", f"done/{key}")
+
+    def read_newest(self) -> None:
         def newest(directory: str) -> list[str]:
             return sorted(os.listdir(directory), key=lambda key: int(key.split(".")[-1]))[-5:]
 
@@ -329,18 +339,19 @@ class Loader(Tasks):
 
 
 class Sqlite(Tasks):
-    """A service with an open log, which commits a row per task."""
+    """A service with an open log, which commits a row per task, and reconnects after errors."""
 
     count = 10
 
     def __init__(self, journal_mode: str) -> None:
         self.journal_mode = journal_mode
+        self.database: sqlite3.Connection | None = None
 
-    def connect(self) -> closing[sqlite3.Connection]:
-        return closing(sqlite3.connect("db", isolation_level=None, timeout=120))
+    def connect(self) -> sqlite3.Connection:
+        return sqlite3.connect("db", isolation_level=None, timeout=60)
 
     def set_up(self) -> None:
-        with self.connect() as database:
+        with closing(self.connect()) as database:
             database.execute(f"PRAGMA journal_mode = {self.journal_mode}")
             database.execute("CREATE TABLE t (key PRIMARY KEY, value)")
 
@@ -348,11 +359,17 @@ class Sqlite(Tasks):
         # Only the first call opens the log.
         logging.basicConfig(filename="logs/service.log")
         logging.warning(key)
-        with self.connect() as database:
-            database.execute("INSERT INTO t VALUES (?, ?)", [key, content(key)])
+
+        self.database = self.database or self.connect()
+        try:
+            self.database.execute("INSERT INTO t VALUES (?, ?)", [key, content(key)])
+        except sqlite3.Error:
+            self.database.close()
+            self.database = None
+            raise
 
     def check(self, name: str, count: int) -> None:
-        with self.connect() as database:
+        with closing(self.connect()) as database:
             expect("the integrity", database.execute("PRAGMA integrity_check").fetchone(), ("ok",))
             rows = dict(database.execute("SELECT key, value FROM t"))
 
