@@ -21,11 +21,11 @@ from hosts import isolated, run
 from situations import DFS_ONLY, ROWS
 from systems import has_moosefs, has_nfs
 from tables import PEERS, TABLE_ROWS, markdown
-from verdict import MEASURES, Price, Sample, Verdict, first_problem, judge, parse_prices, typical
+from verdict import MEASURES, Price, Sample, Verdict, first_problem, judge, parse_prices, figure
 
 HERE = Path(__file__).resolve().parent
 TOP = HERE.parents[2]
-# A row that seems worse runs up to this often on both builds, and is judged by its medians.
+# A row that seems worse runs up to this often on both builds.
 RUNS_MAX = 5
 ROW_SECONDS_MAX = 900
 OTHER_COLUMNS = ["durable", *PEERS]
@@ -156,15 +156,13 @@ class Runner:
         while len(results["new"]) < self.args.runs:
             run_once(list(results))
         while seems_dearer() and len(results["new"]) < RUNS_MAX:
-            # An odd number of runs has a clear median.
-            run_once(["old", "new"])
             run_once(["old", "new"])
         return results
 
 
 def print_row(row: str, results: Columns, verdict: Verdict) -> None:
     def cell(measure: str) -> str:
-        values = [typical(samples, measure) for samples in results.values()]
+        values = [figure(samples, measure) for samples in results.values()]
         return "".join("-".rjust(8) if value is None else f"{value:8.0f}" for value in values)
 
     print(f"{row:21}", *map(cell, MEASURES), sep=" |")

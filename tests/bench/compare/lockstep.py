@@ -66,7 +66,10 @@ def busy_among(namespaces: Collection[int]) -> set[int]:
     """Those of the network namespaces in which a process has something to do."""
     members = processes(namespaces)
     before = {pid: cpu_time(pid) for pid in members}
-    busy = {namespace for pid, namespace in members.items() if is_runnable(pid)}
+    busy: set[int] = set()
+    for pid, namespace in members.items():
+        if namespace not in busy and is_runnable(pid):
+            busy.add(namespace)
 
     # A program and its mount can wake each other so that each is asleep when it is examined.
     for pid, namespace in members.items():

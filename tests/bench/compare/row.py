@@ -21,6 +21,8 @@ def main() -> None:
     row, column, programs, logs = sys.argv[1:]
     name, situation = row.split("/")
     signal.signal(signal.SIGTERM, stop)
+    # Process 1 has ignored that signal so far. If the caller has exited meanwhile, this fails.
+    print(flush=True)
 
     os.umask(0o022)
     options = "durable" if column == "durable" else "rw"

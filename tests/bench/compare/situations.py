@@ -12,8 +12,9 @@ WRITERS = 4
 # The operations of each of several hosts, for programs that consist of tasks.
 SHARED_TASKS_MAX = 20
 SHORT_ROUNDS = 20
-# A mount returns the delegations of closed files within 5 s, and all others within 13 s. Nothing
-# shows when it has done so.
+# A mount flushes its changes and reacts to a sync within 2 s. It returns the delegations of closed
+# files within 5 s, and all others after 10 to 13 s. Nothing shows when it has done so.
+FLUSHED_SECONDS = 2.5
 FILES_RETURNED_SECONDS = 6
 ALL_RETURNED_SECONDS = 14
 NAME = "round-0"
@@ -46,7 +47,7 @@ def alone(bed: Testbed) -> None:
     """One host has just made the tree, and no other uses it."""
     job = bed.job()
     start(bed, job, job)
-    time.sleep(FILES_RETURNED_SECONDS)
+    time.sleep(FLUSHED_SECONDS)
     finish(bed, job)
 
 
@@ -62,8 +63,9 @@ def listed(bed: Testbed) -> None:
     """Another host has run `ls -lR` in the tree."""
     job = bed.job()
     start(bed, job, job)
-    bed.job().do("shell", "ls -lR")
     time.sleep(ALL_RETURNED_SECONDS)
+    bed.job().do("shell", "ls -lR")
+    time.sleep(FLUSHED_SECONDS)
     finish(bed, job)
 
 
@@ -121,7 +123,7 @@ def neighbor(bed: Testbed) -> None:
     start(bed, job, job)
     commit = "mkdir ../neighbor; sqlite3 ../neighbor/db 'CREATE TABLE t (x)'"
     bed.job(job.host).do("shell", commit)
-    time.sleep(FILES_RETURNED_SECONDS)
+    time.sleep(FLUSHED_SECONDS)
     finish(bed, job)
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from verdict import Sample, first_problem, typical
+from verdict import Sample, first_problem, figure
 
 # By title, each row and its label.
 TABLES = {
@@ -37,7 +37,7 @@ PEERS = "nfs", "moosefs"
 
 
 def per_operation(samples: Sequence[Sample]) -> float | None:
-    trips = typical(samples, "trips")
+    trips = figure(samples, "trips")
     if trips is None or first_problem(samples):
         return None
 

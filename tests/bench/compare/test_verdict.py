@@ -34,9 +34,9 @@ class Thresholds(unittest.TestCase):
         self.assertFalse(is_worse(sample(errors=10), sample(errors=20)))
         self.assertTrue(is_worse(sample(errors=10), sample(errors=21)))
 
-    def test_the_median_decides_costs(self) -> None:
-        self.assertFalse(is_worse(sample(), sample(trips=900), sample(), sample()))
-        self.assertTrue(is_worse(sample(), sample(trips=130), sample(), sample(trips=130)))
+    def test_the_cheapest_runs_are_compared(self) -> None:
+        self.assertFalse(is_worse(sample(), sample(trips=900), sample()))
+        self.assertTrue(judge([sample(trips=900), sample()], [sample(trips=130)], []).faults)
 
     def test_errors_in_a_minority_of_runs_count(self) -> None:
         self.assertTrue(is_worse(sample(), sample(errors=9), sample(), sample()))

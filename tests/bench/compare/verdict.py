@@ -70,13 +70,13 @@ def first_problem(samples: Sequence[Sample]) -> str:
     return ""
 
 
-def typical(samples: Sequence[Sample], measure: str) -> float | None:
+def figure(samples: Sequence[Sample], measure: str) -> float | None:
     values = [sample.counts[measure] for sample in samples if measure in sample.counts]
     if not values:
         return None
 
-    # A median would hide errors that only some runs meet.
-    return statistics.mean(values) if measure == "errors" else statistics.median(values)
+    # A timer that expires on a slow machine adds to a cost. Errors count even in a few runs.
+    return statistics.mean(values) if measure == "errors" else min(values)
 
 
 def exceeds(measure: str, old: float, new: float, factor: float | None = None) -> bool:
@@ -94,7 +94,7 @@ def judge(old: Sequence[Sample], new: Sequence[Sample], prices: Sequence[Price])
 
     verdict = Verdict()
     for measure in MEASURES:
-        before, after = typical(old, measure), typical(new, measure)
+        before, after = figure(old, measure), figure(new, measure)
         if before is None or after is None:
             continue
 

@@ -478,6 +478,11 @@ REPOSITORY = """
     git init -qb new; git add .; git commit -qm new
     git checkout -qb old; sed -i s/0/1/ */*/*[02468]; git commit -qam old; git repack -adq
 """
+# Git rereads the files that are from the same second as its index, and their number would vary.
+OLD_CHECKOUT = """
+    git clone -qb old file://$LOCAL/repository $NAME; cd $NAME
+    git ls-files | xargs touch --date=-1hour; git update-index --refresh
+"""
 CHECKOUT_IS_NEW = "diff -r --exclude=.git $LOCAL/tree $NAME; git -C $NAME fsck"
 
 WHEELS = f"--quiet --no-index --no-deps --target $NAME {sys.prefix}/wheels/*"
@@ -527,7 +532,7 @@ PROGRAMS: dict[str, Program] = {
     "git-checkout": Tool(
         "git -C $NAME checkout -q new",
         CHECKOUT_IS_NEW,
-        prepare_line="git clone -qb old file://$LOCAL/repository $NAME",
+        prepare_line=OLD_CHECKOUT,
         set_up_line=REPOSITORY,
     ),
     "pip": Tool(f"pip install --isolated --no-compile {WHEELS}", WHEELS_ARE_INSTALLED, count=1),
