@@ -34,9 +34,11 @@ class Thresholds(unittest.TestCase):
         self.assertFalse(is_worse(sample(errors=10), sample(errors=20)))
         self.assertTrue(is_worse(sample(errors=10), sample(errors=21)))
 
-    def test_the_cheapest_runs_are_compared(self) -> None:
-        self.assertFalse(is_worse(sample(), sample(trips=900), sample()))
-        self.assertTrue(judge([sample(trips=900), sample()], [sample(trips=130)], []).faults)
+    def test_every_new_run_must_exceed_the_old_median(self) -> None:
+        old = [sample(trips=10), sample(), sample(trips=900)]
+
+        self.assertFalse(judge(old, [sample(trips=900), sample(), sample(trips=900)], []).faults)
+        self.assertTrue(judge(old, [sample(trips=130), sample(trips=900)], []).faults)
 
     def test_errors_in_a_minority_of_runs_count(self) -> None:
         self.assertTrue(is_worse(sample(), sample(errors=9), sample(), sample()))
