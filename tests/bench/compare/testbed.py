@@ -92,7 +92,7 @@ class Testbed(Comparison):
         # A bridge otherwise takes the lowest address of its ports, which changes as they come.
         run("ip link set switch address 02:00:00:00:00:01")
         self.network = Network()
-        super().__init__([self.add_host() for _ in range(SERVERS)], node_mib=512)
+        super().__init__([self.add_host() for _ in range(SERVERS)], node_mib=256)
 
     def add_host(self) -> TapHost:
         host = TapHost(len(self.network.hosts), 10_000, self.scratch)
