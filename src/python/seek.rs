@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyString, PyTuple, PyType};
 
 /// A proxy for a method of `File`. To `inspect` and `mock`, it is still a function.
-#[pyclass(module = "dfs._native", frozen, dict)]
+#[pyclass(module = "dfs._native", frozen, dict, weakref)]
 pub struct PairedMethod {
     method: Py<PyAny>,
     /// Takes a position, `method` and its arguments. `seek` itself has none.
@@ -39,6 +39,11 @@ impl PairedMethod {
         self.method.bind(name.py()).getattr(name)
     }
 
+    /// Pickles it by name, like a function.
+    fn __reduce__(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        self.method.getattr(py, "__qualname__")
+    }
+
     fn __get__<'py>(
         this: Bound<'py, Self>,
         file: Option<Bound<'py, PyAny>>,
@@ -54,8 +59,10 @@ impl PairedMethod {
     fn __call__<'py>(&self, arguments: &Bound<'py, PyTuple>) -> PyResult<Bound<'py, PyAny>> {
         let (py, file) = (arguments.py(), arguments.get_item(0)?);
         let Some(call_at) = &self.call_at else {
+            // Other threads' calls outdate a position that is relative to the last one or the end.
+            let is_absolute = arguments.len() < 3 || arguments.get_item(2)?.eq(libc::SEEK_SET)?;
             let position = call_python(&self.method, arguments)?;
-            file.setattr(&self.record, &position)?;
+            file.setattr(&self.record, is_absolute.then_some(&position))?;
             return Ok(position);
         };
 

@@ -1,7 +1,11 @@
 """Threads share a file's position, and native code can rely on the GIL from `seek` to `read`."""
 
 import operator
+import os
+import pickle
+import re
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -60,6 +64,28 @@ def test_threads_seek_and_write(fs: dfs.FileSystem) -> None:
     with fs.open("/file", "wb") as file:
         records = for_all_records(write)
     assert fs.cat("/file") == b"".join(records)
+
+
+@pytest.mark.parametrize("whence", [os.SEEK_CUR, os.SEEK_END])
+def test_threads_append_after_a_relative_seek(fs: dfs.FileSystem, whence: int) -> None:
+    def append(number: int) -> bytes:
+        file.seek(0, whence)
+        file.write(record(number))
+        return record(number)
+
+    with fs.open("/file", "wb") as file:
+        records = for_all_records(append)
+    assert sorted(re.findall(b".{8}", fs.cat("/file"))) == records
+
+
+def test_wrapped_methods_behave_like_functions(fs: dfs.FileSystem) -> None:
+    import cloudpickle
+
+    fs.pipe("/file", b"data")
+    with fs.open("/file") as file:
+        assert pickle.loads(cloudpickle.dumps(file.read))(2) == b"da"
+        assert pickle.loads(pickle.dumps(dfs.File.read))(file, 1) == b"d"
+        assert weakref.WeakMethod(file.read)() == file.read
 
 
 def test_a_file_moves_between_threads(fs: dfs.FileSystem) -> None:

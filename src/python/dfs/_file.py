@@ -84,7 +84,7 @@ class File(io.BufferedIOBase):
         self._wrappers: list[weakref.ref[Any]] = []  # The outermost is last.
         self._lock = threading.RLock()
         self._position = 0
-        self._sought: int | None = None  # The result of `seek`, if that was the last call.
+        self._sought: int | None = None  # The result of an absolute `seek`, if that came last.
         self._block, self._block_start = b"", 0
         # The block up to its last newline, and a cursor in that for `readline`. The cursor adds to
         # the position until `_check` ends its use.
