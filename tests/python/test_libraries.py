@@ -49,11 +49,16 @@ def test_dask(fs: dfs.FileSystem) -> None:
     import dask.dataframe
     import pandas
 
-    for count, partitions in ((1000, 4), (300, 2)):
-        frame = dask.dataframe.from_pandas(pandas.DataFrame({"n": range(count)}), partitions)
-        frame.to_parquet("dfs:///table", overwrite=True, **OPTIONS)
-        read = dask.dataframe.read_parquet("dfs:///table", **OPTIONS).compute()
-        assert list(read.n) == list(range(count))
+    frame = dask.dataframe.from_pandas(pandas.DataFrame({"n": range(1000), "day": 1}), 4)
+    frame.to_parquet("dfs:///sales", partition_on=["day"], **OPTIONS)
+
+    # This is lazy, so the update reads the table that it replaces.
+    frame = dask.dataframe.read_parquet("dfs:///sales", **OPTIONS)
+    update = frame[frame.n < 300].repartition(npartitions=2)
+    code = recipe("Replace a partitioned table").replace("partition_cols", "partition_on")
+    exec(code, {"fs": fs, "uuid": uuid, "frame": update})
+
+    assert list(dask.dataframe.read_parquet("dfs:///sales").compute().n) == list(range(300))
 
 
 def test_the_manual_replaces_a_table(fs: dfs.FileSystem) -> None:
@@ -96,6 +101,8 @@ def test_pyarrow(fs: dfs.FileSystem) -> None:
         assert pyarrow.parquet.read_table("fsspec+dfs:///one.parquet") == table
 
 
+# pytest-xdist has a thread that could be the caller.
+@pytest.mark.filterwarnings("ignore:dfs.*joins the open transaction")
 def test_duckdb(fs: dfs.FileSystem) -> None:
     import duckdb
 
@@ -106,7 +113,8 @@ def test_duckdb(fs: dfs.FileSystem) -> None:
             if fs.exists("/table"):
                 fs.rm("/table", recursive=True)
             db.sql(f"COPY {rows} TO 'dfs:///table' (FORMAT parquet, PARTITION_BY part)")
-            db.sql(f"COPY {rows} TO 'dfs:///table.csv'")
+            with fs.transaction:
+                db.sql(f"COPY {rows} TO 'dfs:///table.csv' (USE_TMP_FILE false)")
             db.sql(f"COPY {rows} TO 'dfs:///table.parquet'")
             for name in ("table/*/*.parquet", "table.csv", "table.parquet"):
                 sums = db.sql(f"SELECT sum(n) FROM 'dfs:///{name}'").fetchall()

@@ -70,16 +70,16 @@ def test_only_a_transaction_changes_the_standard_library(fs: dfs.FileSystem) -> 
                     for owner in (module, *classes):
                         for attribute, value in vars(owner).items():
                             if callable(value) or hasattr(value, "__get__"):
-                                found[owner, attribute] = value
+                                found[id(owner), owner.__name__, attribute] = value
             return found
 
         before = definitions()
-        owners = {owner for owner, _ in before}
+        owners = {key[0] for key in before}
         def changes():
             return {
-                f"{owner.__name__}.{name}"
-                for (owner, name), value in definitions().items()
-                if owner in owners and before.get((owner, name)) is not value
+                ".".join(key[1:])
+                for key, value in definitions().items()
+                if key[0] in owners and before.get(key) is not value
             }
     """
     code = """
@@ -162,9 +162,17 @@ def test_other_greenlets_stay_outside(fs: dfs.FileSystem) -> None:
             other.join()
             with warns("a greenlet does not inherit"):
                 gevent.spawn(fs.touch, "/greenlet").get()
+
+        # Like the requests of a server, these two have nothing to do with each other.
+        def in_block():
+            with rolled_back():
+                plain.get()
+
+        block, plain = gevent.spawn(in_block), gevent.spawn(fs.touch, "/plain")
+        block.get()
     """
     run(code, LIBRARIES["gevent"])
-    assert [path.split("/")[1] for path in fs.find("/")] == ["greenlet", "table"]
+    assert [path.split("/")[1] for path in fs.find("/")] == ["greenlet", "plain", "table"]
 
 
 @pytest.mark.parametrize(
@@ -212,6 +220,32 @@ def test_an_earlier_job_joins_with_the_context(fs: dfs.FileSystem) -> None:
             job.result()
     """)
     assert fs.ls("/") == ["/kept"]
+
+
+def test_an_earlier_callback_stays_outside(fs: dfs.FileSystem) -> None:
+    run("""
+        from concurrent.futures import Future
+        future = Future()
+        future.add_done_callback(lambda _: fs.touch("/kept"))
+        future.add_done_callback(lambda _: finish(threading.Timer(0, fs.touch, ["/kept too"])))
+        with rolled_back():
+            future.cancel()
+    """)
+    assert fs.ls("/") == ["/kept", "/kept too"]
+
+
+def test_jobs_of_a_saved_method_have_their_own_transactions(fs: dfs.FileSystem) -> None:
+    run("""
+        def in_block():
+            with fs.transaction:
+                has_begun.set()
+                plain.result()
+
+        submit, has_begun = ThreadPoolExecutor(2).submit, threading.Event()
+        plain = submit(lambda: has_begun.wait() and fs.touch("/plain"))
+        submit(in_block).result()
+    """)
+    assert fs.ls("/") == ["/plain"]
 
 
 def test_a_method_that_was_saved_too_early_warns(fs: dfs.FileSystem) -> None:

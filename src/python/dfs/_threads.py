@@ -25,6 +25,7 @@ from ._native_threads import function_name
 Worker: TypeAlias = "asyncio.Task[Any] | Job | threading.Thread"
 
 _EXECUTOR_JOB = "concurrent.futures.thread.run"
+_CALLBACK_LOOP = "concurrent.futures._base._invoke_callbacks"
 _POOL_LOOPS = {f"multiprocessing.pool.{name}" for name in ("worker", "mapstar", "starmapstar")}
 
 # The transactions that some code has inherited or begun. The innermost is last.
@@ -58,6 +59,14 @@ class Place:
     def is_current(self) -> bool:
         return self.is_running_on(thread_id())
 
+    def has_spawned_caller(self) -> bool:
+        """Whether the caller's greenlet descends from this one. Only gevent keeps that record."""
+        greenlet = _current_greenlet()
+        while spawner := getattr(greenlet, "spawning_greenlet", None):
+            if (greenlet := spawner()) is self._greenlet:
+                return True
+        return False
+
 
 class Job:
     """One call of a function that was handed to another thread."""
@@ -85,13 +94,14 @@ def inherited_by(thread: int) -> tuple[Any, ...]:
 
 
 def unbound_job() -> FrameType | None:
-    """The frame of the caller's job, if a thread pool got that before there were wrappers.
+    """The frame of the caller's job or callback, if that was handed over without the wrappers.
 
-    Such a job has no `Job`, and shares its context with the others of its thread.
+    It has no `Job`, and shares its context with whatever else its thread runs.
     """
-    # The workers of a process pool run the same loops, in their main threads.
-    if threading.current_thread() is threading.main_thread():
-        return None
+    # A process pool runs the same loops in main threads, and a `ThreadPool` whose threads were
+    # bound is newer than the wrappers.
+    is_main = threading.current_thread() is threading.main_thread()
+    may_be_in_pool = not is_main and threading.get_ident() not in _jobs
 
     callee = None
     for frame, _ in walk_stack(sys._getframe()):
@@ -99,11 +109,22 @@ def unbound_job() -> FrameType | None:
             break
         if (name := function_name(frame)) == _EXECUTOR_JOB:
             return frame
-        # A `ThreadPool` whose threads were bound is newer than the wrappers.
-        if name in _POOL_LOOPS and threading.get_ident() not in _jobs:
+        if name == _CALLBACK_LOOP or (may_be_in_pool and name in _POOL_LOOPS):
             return callee
         callee = frame
     return None
+
+
+def own_scope() -> tuple[Any, ...]:
+    """The caller's part of `scope`. An unbound job does not inherit from its thread."""
+    batches = scope.get()
+    if not batches or not (job := unbound_job()):
+        return batches
+
+    begun_here = [each for each in batches if each.place.is_current()]
+    of_thread = [each for each in begun_here if each.unbound_job is not job]
+    foreign = {*inherited_by(thread_id()), *of_thread}
+    return tuple(each for each in batches if each not in foreign)
 
 
 def has_returned(frame: FrameType) -> bool:
@@ -119,7 +140,7 @@ class Bound:
     """A function that runs in the scope of the code that handed it over."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
-        self.__wrapped__, self._scope = function, scope.get()
+        self.__wrapped__, self._scope = function, own_scope()
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         thread, job = threading.get_ident(), Job(self._scope)

@@ -21,8 +21,7 @@ from fsspec import AbstractFileSystem
 from . import _native_threads, _wrappers
 from ._batch import Batch, State, unfinished
 from ._file import File
-from ._native import thread_id
-from ._threads import inherited_by, is_spawned_greenlet, scope, unbound_job
+from ._threads import inherited_by, is_spawned_greenlet, own_scope, scope, unbound_job
 
 Scope = tuple[Batch, ...]
 
@@ -44,21 +43,8 @@ def _innermost(fs: AbstractFileSystem, batches: Scope) -> Batch | None:
     return next((each for each in reversed(_of(fs, batches)) if each.state is State.OPEN), None)
 
 
-def _scope() -> Scope:
-    """The transactions that the caller has begun or inherited."""
-    batches: Scope = scope.get()
-    if not batches or not (job := unbound_job()):
-        return batches
-
-    # The context of an unbound job also has the transactions of its thread, and of earlier jobs.
-    here = [each for each in batches if each.place.is_current()]
-    of_other_jobs = [each for each in here if each.unbound_job not in (None, job)]
-    foreign = {*inherited_by(thread_id()), *of_other_jobs}
-    return tuple(each for each in batches if each not in foreign)
-
-
 def current(fs: AbstractFileSystem) -> Batch | None:
-    return _innermost(fs, _scope())
+    return _innermost(fs, own_scope())
 
 
 def note_reads(fs: AbstractFileSystem, paths: Iterable[str]) -> None:
@@ -69,7 +55,7 @@ def note_reads(fs: AbstractFileSystem, paths: Iterable[str]) -> None:
 
 def for_write(fs: AbstractFileSystem, path: str) -> Batch | None:
     """The transaction that a new file joins. Warns if the program may expect another answer."""
-    batches = _scope()
+    batches: Scope = own_scope()
     if not batches and not unfinished:
         return None
 
@@ -78,12 +64,12 @@ def for_write(fs: AbstractFileSystem, path: str) -> Batch | None:
         batches = _scope_of_library(fs, path)
     elif not _innermost(fs, batches):
         for each in _of(fs, unfinished):
-            if is_unknown:
+            if is_unknown and each.place.has_spawned_caller():
                 each.warn(path, _GREENLET)
             elif each not in batches and not each.is_block and each.is_own():
                 # Jupyter drops the context of a cell that uses `await`.
                 each.warn(path, _OTHER_TASK)
-            elif unbound_job() and _wrappers.can_be_bypassed():
+            elif not each.unbound_job and unbound_job() and _wrappers.can_be_bypassed():
                 each.warn(path, _SAVED_METHOD)
 
     batch = _innermost(fs, batches)
@@ -192,7 +178,7 @@ class Transaction(fsspec.transaction.Transaction):  # type: ignore[misc]
             batches = [each for each in batches if each.transaction is self]
         # Another thread may end a transaction, unless it is a block's.
         allowed = [each for each in batches if each.is_own() or not each.is_block]
-        in_scope = [each for each in allowed if each in _scope()]
+        in_scope = [each for each in allowed if each in own_scope()]
         # A stranger's error handler must not silently discard the files of another thread.
         is_deliberate = commit or self._was_started
         is_handed_over = len(allowed) == 1 and is_deliberate
