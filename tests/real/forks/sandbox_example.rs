@@ -243,7 +243,8 @@ fn refuses_before_it_creates_anything() {
 fn guide() -> String {
     let page = fs::read_to_string(workspace_root().join("src/doc/guides/forks.md")).unwrap();
     let section = page.split("\n## ").nth(1).unwrap();
-    let recipes = section.split("```sh\n").skip(1).map(|block| block.lines().next().unwrap());
+    let recipes =
+        section.split("```sh\n").skip(1).map(|block| block.split("\n```").next().unwrap());
     let [with_script, by_hand] = recipes.collect::<Vec<_>>()[..] else { panic!("{section}") };
 
     format!(
