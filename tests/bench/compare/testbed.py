@@ -23,7 +23,8 @@ from verdict import Sample
 from workloads import Program
 
 SERVERS = 3
-REPLY_SECONDS_MAX = 300
+# The slowest rounds, on MooseFS, take about 6,000 round trips.
+REPLY_SECONDS_MAX = 600
 # The kinds of requests that the leader does not serve, or that come from nodes.
 NOT_FOR_THE_LEADER = {"store", "fetch", "copy", "other"}
 RENEWALS_PER_SECOND = 1
