@@ -144,17 +144,20 @@ fn is_own_dfs_process(process: &Path) -> bool {
         && shares("mnt")
 }
 
-/// Whether our parent shell has just forked a child that has not called exec yet. In
+/// Whether our shell has just forked a child that has not called exec yet. In
 /// `dfs-node & dfs put`, that child may become the node.
 fn is_shell_spawning() -> bool {
-    let shell = std::os::unix::process::parent_id();
     let process = |id: u32| PathBuf::from(format!("/proc/{id}"));
-    let shell_name = name(&process(shell));
+    let caller = std::os::unix::process::parent_id();
+    let shell_name = name(&process(caller));
+    let is_shell = |id: &u32| name(&process(*id)) == shell_name;
+
+    // In `dfs-node & x=$(dfs put)`, our parent is a subshell, and the node is its sibling.
+    let ancestors = std::iter::successors(Some(caller), |id| parent(&process(*id)));
+    let forked = ancestors.take_while(is_shell).flat_map(children);
     // A child with children of its own is a subshell, so it does not count.
-    children(shell).into_iter().filter(|id| *id != std::process::id()).any(|id| {
-        name(&process(id)) == shell_name
-            && age(&process(id)).is_some_and(|age| age < EXEC_TIMEOUT)
-            && children(id).is_empty()
+    forked.filter(|id| *id != std::process::id() && is_shell(id)).any(|id| {
+        age(&process(id)).is_some_and(|age| age < EXEC_TIMEOUT) && children(id).is_empty()
     })
 }
 
@@ -164,14 +167,22 @@ fn children(process: u32) -> Vec<u32> {
     text.unwrap_or_default().split(' ').filter_map(|id| id.parse().ok()).collect()
 }
 
+/// A numeric field of `/proc/PID/stat`, numbered as in `proc_pid_stat(5)`.
+fn stat_field(process: &Path, number: usize) -> Option<u64> {
+    let text = read_lossy(process.join("stat")).ok()?;
+    // The command name is field 2, and can contain anything.
+    text.rsplit_once(')')?.1.split_whitespace().nth(number - 3)?.parse().ok()
+}
+
+fn parent(process: &Path) -> Option<u32> {
+    u32::try_from(stat_field(process, 4)?).ok().filter(|id| *id != 0)
+}
+
 /// Time since the process started.
 fn age(process: &Path) -> Option<Duration> {
-    let text = read_lossy(process.join("stat")).ok()?;
-    // The command name can contain anything, so skip to the last parenthesis. Field 22 is the start
-    // time in clock ticks since boot.
-    let started: u64 = text.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()?;
+    let ticks_since_boot = stat_field(process, 22)?;
     let ticks = u64::try_from(sysconf(SysconfVar::CLK_TCK).ok()??).ok()?.max(1);
-    Some(clock::now().since(Time(started * (1_000_000_000 / ticks))))
+    Some(clock::now().since(Time(ticks_since_boot * (1_000_000_000 / ticks))))
 }
 
 fn name(process: &Path) -> Option<String> {
