@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 
 use dfs_proto::compression::saving;
+use dfs_proto::internal::SharingBug;
 use dfs_proto::types::{Address, ChunkHash, ClusterId, InodeId, NodeId, SessionId};
 
 use crate::args::{Args, Options};
@@ -61,4 +62,9 @@ pub fn exceeds_charge(chunks: &ChunkStore, namespace: &Namespace, hash: &ChunkHa
 /// By how much compression reduces the charge for one replica of a chunk.
 pub fn compression_saving(namespace: &Namespace, hash: &ChunkHash) -> u64 {
     namespace.saving_of(hash)
+}
+
+/// For tests. Call this before the node's first input.
+pub fn inject_bug(node: &mut Node, bug: SharingBug) {
+    node.inject_sharing_bug(bug);
 }

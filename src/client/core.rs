@@ -428,6 +428,7 @@ impl Core {
                 && !calls.advance_streams(cluster)
                 && !calls.send_commits(cluster)
                 && !calls.data.send_batch(cluster)
+                && !calls.send_pipelined_rename(cluster)
             {
                 break;
             }
@@ -801,6 +802,23 @@ pub fn query_cache(core: &mut Core, now: Time, query: &Query) -> Option<Result<R
     }
     core.set_time(now);
     core.calls.query_cache(&mut core.cluster, query)
+}
+
+/// Like [`query_cache`], for a kernel's lookup or request for attributes. If it finds a directory
+/// that other sessions keep changing, the result has the present as its times, and one link.
+pub fn query_busy_directory(core: &mut Core, now: Time, query: &Query) -> Option<Reply> {
+    if core.cluster.cache.delegations.search.is_empty() || core.cluster.io.has_outputs() {
+        return None;
+    }
+    core.set_time(now);
+    let attributes = core.cluster.approximate_attributes(query)?;
+    core.cluster.io.counters.metadata_hits += 1;
+    Some(Reply::Query(QueryReply::Attributes(attributes)))
+}
+
+/// Makes [`query_busy_directory`] fail until the leader has sent the exact attributes.
+pub fn on_directory_opened(core: &mut Core, now: Time, ino: InodeId) {
+    core.cluster.on_directory_opened(now, ino);
 }
 
 /// Like [`Core::submit`], which must follow at once. Small writes then share a request.

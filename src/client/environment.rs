@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
-use dfs_proto::internal::MachineKey;
-use dfs_proto::types::NodeId;
+use dfs_proto::internal::{MachineKey, SharingBug};
+use dfs_proto::types::{NodeId, Timestamp};
 use dfs_proto::wire::internal::mount_risks::RiskReport;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
@@ -47,6 +47,10 @@ pub struct Environment {
     /// Replaces those that follow from `Config::op_timeout`.
     pub timeouts: Option<Timeouts>,
     pub kind: SessionKind,
+    /// Reads this machine's clock, for the times of busy directories.
+    pub wall_clock: Option<fn() -> Timestamp>,
+    /// Never set outside tests.
+    pub injected_bug: Option<SharingBug>,
 }
 
 /// Decides when the leader admits a session, and when it evicts it.

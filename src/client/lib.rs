@@ -60,6 +60,7 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 /// For this project's other crates and tests. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    use dfs_proto::internal::SharingBug;
     use dfs_proto::status::Status;
     use dfs_proto::time::Time;
     use dfs_proto::types::Address;
@@ -80,9 +81,9 @@ pub mod internal {
     pub use crate::core::{
         acquisitions, begin_exit, data_lifetime, evictions, flush_buffers, has_lease,
         holds_write_delegation, inspect_attributes, is_write_pinned, is_write_requested,
-        lease_epoch, note_invalidation_progress, note_read, on_paged_read, outage, progress_count,
-        query_cache, report_risk, request_write_if_unshared, submit_merge, submit_with_next,
-        surviving_data, time_out,
+        lease_epoch, note_invalidation_progress, note_read, on_directory_opened, on_paged_read,
+        outage, progress_count, query_busy_directory, query_cache, report_risk,
+        request_write_if_unshared, submit_merge, submit_with_next, surviving_data, time_out,
     };
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;
@@ -159,6 +160,9 @@ pub mod internal {
         {
             core.cluster.io.timeouts = timeouts;
         }
+        let (cache, bug) = (&mut core.cluster.cache, environment.injected_bug);
+        cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
+        cache.delegations.search.keeps_names = bug == Some(SharingBug::SearchedNameKept);
         core.cluster.io.environment = environment;
     }
 }

@@ -16,9 +16,6 @@ pub const WRITE_TRANSFER: usize = CHANGE;
 /// return, and the next request recalls what the other session has cached meanwhile.
 pub const WRITE_RECALL: usize = 7 * CHANGE;
 
-/// A read delegation on a directory that is being changed. It delays the next change.
-pub const BUSY_DIRECTORY: usize = CHANGE;
-
 /// A read delegation on a file that is being changed. A lookup and an open must pay for it, because
 /// a mount decides at the open whether a descriptor ever uses the page cache.
 pub const BUSY_FILE: usize = 2;

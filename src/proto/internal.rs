@@ -16,6 +16,7 @@ pub use crate::posix::xattr_rules::{
     Inherited, XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, acl_with_mode, record_bytes,
     replace_presence,
 };
+pub use crate::sharing_bug::SharingBug;
 use crate::time::Time;
 pub use crate::wire::backlog::{BACKLOG_SINCE, avoidable_bytes, avoidable_bytes_in};
 pub use crate::wire::conditional_write::{

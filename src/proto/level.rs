@@ -2,15 +2,15 @@
 //! release supports all levels from the first up to its own. Peers exchange their levels in the
 //! handshake, and the connection uses the lower one.
 //!
-//! All format changes between two releases share one level. To add level 31, raise [`Level::OWN`]
+//! All format changes between two releases share one level. To add level 32, raise [`Level::OWN`]
 //! and describe the level there. Released encodings never change. Types are only extended at the
 //! end, in one of these ways:
 //!
-//! - `field: Since<31, T>`, if an older peer can do without the field.
-//! - `Variant(Needs<31, T>)` for anything else. On a connection with a lower level, such a request
+//! - `field: Since<32, T>`, if an older peer can do without the field.
+//! - `Variant(Needs<32, T>)` for anything else. On a connection with a lower level, such a request
 //!   fails with `NotSupported`, so keep a fallback.
 //! - A new [`Status`](crate::status::Status) or operation kind, paired with an older one that is
-//!   sent to peers below level 31. The enum's `newer()` lists these pairs.
+//!   sent to peers below level 32. The enum's `newer()` lists these pairs.
 //!
 //! At lower levels, an extended type encodes exactly as it did before.
 //!
@@ -128,7 +128,9 @@ impl Level {
     /// - 30: the log records each mount's host and address, and which mounts may have lost changes.
     ///   The leader tells a save which directories are forks, and a client which inodes its rename
     ///   or removal has changed. A store claim can be exclusive.
-    pub const OWN: Level = Level(30);
+    /// - 31: a busy directory has search delegations. A rename or `rmdir` can name the commit or
+    ///   journal entry that it depends on.
+    pub const OWN: Level = Level(31);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.
     pub const fn new(number: u16) -> Level {

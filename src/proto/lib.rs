@@ -26,6 +26,7 @@ mod mount_commands;
 pub mod peers;
 pub mod posix;
 pub mod random;
+mod sharing_bug;
 pub mod status;
 pub mod time;
 pub mod types;

@@ -376,8 +376,8 @@ pub const FLUSH_WAIT_MAX: Duration = Duration::from_secs(120);
 /// After this many single-entry recalls, the leader recalls a session's delegation on the whole
 /// directory. The count restarts with each grant of `NAMES` or `READ` on that directory.
 pub const NAME_RECALLS_MAX: u8 = 8;
-/// An inode that this many changes have recalled is contended, and sessions must earn delegations
-/// on it by repeated queries. The leader forgets an inode that is unchanged for `CONTENDED_TIME`.
+/// After this many changes that conflict with other sessions, a file is contended and a directory
+/// is busy. The leader forgets that after `CONTENDED_TIME` without such changes.
 pub const CONTENDED_RECALLS: u32 = 3;
 pub const CONTENDED_TIME: Duration = Duration::from_secs(1);
 /// How long the leader asks clients to return unused space reservations before it fails a request

@@ -111,12 +111,14 @@ impl Delegation {
     pub const FILES: Delegation = Delegation(8);
     /// Exported as `wire::internal::DATA_DELEGATION`.
     pub(crate) const DATA: Delegation = Delegation(16);
+    /// Exported as `wire::internal::search::SEARCH_DELEGATION`.
+    pub(crate) const SEARCH: Delegation = Delegation(32);
     /// The delegations that all protocol levels know.
     const ALL: u8 = 7;
 
     /// Whether only known bits are set.
     pub fn is_well_formed(self) -> bool {
-        self.0 & !(Self::ALL | Self::FILES.0 | Self::DATA.0) == 0
+        self.0 & !(Self::ALL | Self::FILES.0 | Self::DATA.0 | Self::SEARCH.0) == 0
     }
 
     pub fn is_empty(self) -> bool {

@@ -52,6 +52,9 @@ impl Fs {
             let is_leased = self.core.lifetime(*ino).is_some_and(|until| now < until);
             self.kernel_cache.acls.on_request(*ino, is_leased);
         }
+        if let Request::OpenDirectory { ino } = *request {
+            dfs_client::internal::on_directory_opened(&mut self.core, now, ino);
+        }
     }
 
     /// Fetches a data version that the kernel cache needs before the request starts. The client

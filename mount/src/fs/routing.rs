@@ -1,8 +1,8 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
 use dfs_client::internal::{
-    flush_buffers, inspect_attributes, query_cache, submit_merge, submit_with_next, surviving_data,
-    take_lost_inodes,
+    flush_buffers, inspect_attributes, query_busy_directory, query_cache, submit_merge,
+    submit_with_next, surviving_data, take_lost_inodes,
 };
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::level::Needs;
@@ -10,7 +10,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::Freshness;
-use dfs_proto::wire::namespace::{LockWait, OpReply, QueryReply};
+use dfs_proto::wire::namespace::{LockWait, OpReply, Query, QueryReply};
 
 use super::call_owner::CallOwner;
 use super::kernel_cache::{CacheOutput, Timeout};
@@ -100,7 +100,7 @@ impl Fs {
         match effect {
             Effect::Call { id, call } => {
                 if let Call::Query(query) = &call
-                    && let Some(result) = query_cache(&mut self.core, now, query)
+                    && let Some(result) = self.cached_result(now, id, query)
                 {
                     return self.translator.on_done(id, result);
                 }
@@ -126,6 +126,15 @@ impl Fs {
                 self.core.interrupt(now, CallOwner::Translator { id }.token())
             }
         }
+    }
+
+    fn cached_result(&mut self, now: Time, id: u64, query: &Query) -> Option<CallResult> {
+        query_cache(&mut self.core, now, query).or_else(|| {
+            // With `relaxed=`, the kernel would keep inexact times after the changes have ended.
+            let may_be_inexact =
+                self.kernel_cache.is_strict() && self.translator.may_be_path_walk(id);
+            may_be_inexact.then(|| query_busy_directory(&mut self.core, now, query))?.map(Ok)
+        })
     }
 
     /// Returns whether the translator may have new work.

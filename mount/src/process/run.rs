@@ -399,6 +399,8 @@ fn new_fs(
         hosts,
         is_read_only: options.read_only,
         compresses: extra.compress,
+        wall_clock: Some(dfs_runtime::clock::wall),
+        injected_bug: None,
         is_durable: extra.durable,
         cluster_has_saves: false,
         inspects: false,

@@ -139,6 +139,11 @@ impl Namespace {
             // outcome would stay until the session ends.
             return Err(Status::InvalidArgument);
         }
+        if let Op::Pipelined(Needs(pipelined)) = op
+            && self.has_applied(id, pipelined.dependency)
+        {
+            return self.request(id, number, &pipelined.op(), now);
+        }
         if self.suspension_blocks_op(id, op) {
             return Err(SUSPENDED);
         }
@@ -326,6 +331,8 @@ impl Namespace {
             Op::ReleaseStores(Needs(claim)) => Ok(self.release_stores(session, *claim)),
             Op::BeginSave(_) => self.begin_save(session, now),
             Op::SetQuota(Needs(set)) => self.set_quota(set, now),
+            // `request` unwraps it if its dependency has been applied.
+            Op::Pipelined(_) => Err(Status::TooEarly),
             Op::AdjustCredit(Needs(adjust)) => Ok(self.adjust_credit(session, adjust)),
         }
     }

@@ -145,6 +145,7 @@ fn operation_of_change(op: &Op) -> Operation {
         }
         Op::Unlink { .. } | Op::Rmdir { .. } | Op::RemoveTree(_) => Operation::Remove,
         Op::Measure(_) => Operation::Attributes,
+        Op::Pipelined(Needs(pipelined)) => operation_of_change(&pipelined.op()),
         Op::StageFile(_) | Op::StageTree(_) => Operation::Create,
         Op::Rename { .. } | Op::Publish(_) => Operation::Rename,
         Op::SetAttributes { .. }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::internal::MachineKey;
+use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
@@ -390,6 +391,10 @@ impl Node {
     /// The timestamp that this node would assign to a file change as the leader.
     pub fn cluster_time(&self) -> Timestamp {
         self.metadata.cluster_time(&self.io)
+    }
+
+    pub(crate) fn inject_sharing_bug(&mut self, bug: SharingBug) {
+        self.io.sharing_bug = Some(bug);
     }
 
     /// Asserts what must always hold. Costs time proportional to the state.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
+use dfs_proto::internal::SharingBug;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::link::{
@@ -189,6 +190,8 @@ struct SessionLink {
 /// The context shared by a node's components.
 pub(crate) struct Io {
     pub config: NodeConfig,
+    /// Never set outside tests.
+    pub sharing_bug: Option<SharingBug>,
     /// The ID of this incarnation. A node takes a new ID whenever it restarts or joins again as a
     /// new member.
     pub id: NodeId,
@@ -233,6 +236,7 @@ impl Io {
         links.set_level(config.level);
         let mut io = Io {
             config,
+            sharing_bug: None,
             id,
             random,
             now,

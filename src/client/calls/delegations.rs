@@ -92,14 +92,14 @@ impl Calls {
         missing.dedup();
         missing.retain(|ino| !may_change(cluster, *ino));
         let directory = parent_of(*missing.last()?).unwrap_or(first);
-        // A rename right after a recall often publishes a job's result to the mount that watches
-        // for it. Holding the directory then would block that mount if this machine vanished.
-        let is_last_change = |ino| {
-            matches!(op, Op::Rename { .. })
-                && cluster.policy.accounts.has_paid_off(cluster.now(), ino)
+        // A single rename in a directory does not pay for listing it, and for the next recall.
+        let is_worth_requesting = |ino| {
+            !matches!(op, Op::Rename { .. })
+                || op.footprint().directories().all(|parent| parent != ino)
+                || cluster.policy.accounts.is_worth_requesting(cluster.now(), ino)
         };
         let may_request =
-            |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino)) && !is_last_change(ino);
+            |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino)) && is_worth_requesting(ino);
         missing.iter().all(may_request).then_some((directory, missing))
     }
 

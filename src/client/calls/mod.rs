@@ -20,6 +20,7 @@ mod data_path;
 mod delegations;
 mod journal;
 mod long_waits;
+mod pipelined_renames;
 mod range;
 pub(crate) mod read;
 mod recall_progress;
@@ -33,7 +34,7 @@ mod waiting;
 pub(crate) mod whole_chunks;
 pub(crate) mod write;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dfs_proto::level::Needs;
@@ -67,7 +68,7 @@ use crate::jobs::JobOutcome;
 use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
 use crate::metadata::read_times::FileTimes;
-use crate::requests::{RequestPurpose, Target};
+use crate::requests::{RequestPurpose, Target, pipelining};
 use crate::writeback::dirty::{CommitScope, DirtySnapshot};
 use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
 
@@ -79,6 +80,8 @@ pub(crate) struct Calls {
     batch_reply: Option<Response>,
     /// The [renames of directories](renames) in progress, with the delegations to return afterward.
     directory_renames: BTreeMap<CallId, Vec<InodeId>>,
+    /// The renames that may be [sent right behind](pipelined_renames) their file's last commit.
+    unsent_renames: BTreeSet<CallId>,
 }
 
 impl Calls {
@@ -102,7 +105,12 @@ impl Calls {
             has_flushed: false,
             progress_count: 0,
         };
-        Calls { data, batch_reply: None, directory_renames: BTreeMap::new() }
+        Calls {
+            data,
+            batch_reply: None,
+            directory_renames: BTreeMap::new(),
+            unsent_renames: BTreeSet::new(),
+        }
     }
 
     /// Number of application calls in progress.
@@ -305,8 +313,8 @@ impl Calls {
                     Call::Op(Op::Rename { .. }) => WaitPurpose::Rename,
                     _ => WaitPurpose::for_deferred(&call),
                 };
-                if purpose == WaitPurpose::Rename {
-                    self.data.writeback.on_rename_delayed(cluster, files.keys());
+                if purpose == WaitPurpose::Rename && pipelining::is_supported(&cluster.io) {
+                    self.unsent_renames.insert(id);
                 }
                 let new = Submitted { id, token, call };
                 return self.defer_for(cluster, new, files, Resume::Begin, purpose);
@@ -317,7 +325,7 @@ impl Calls {
             Call::Op(op) => {
                 self.data.register_change(cluster, caller, Changed::by_op(&op), Work::Request);
                 self.data.note_truncation(cluster, &op);
-                cluster.send_op_for_call(op, id);
+                cluster.send_op_for_call(op, id, None);
             }
             Call::Query(query) => self.begin_query(cluster, id, token, query),
             Call::Open { ino } => self.begin_open(cluster, id, token, ino),
@@ -479,6 +487,7 @@ impl Calls {
             Work::Request | Work::SmallFiles(_) => {
                 self.finish(cluster, id, result.and_then(reply_of))
             }
+            Work::PipelinedRename(_) => self.on_pipelined_reply(cluster, id, result),
             Work::Status { first } => {
                 let first = first.take();
                 self.on_status(cluster, id, first, result);
@@ -689,7 +698,9 @@ impl Calls {
             Work::Compaction(job) => {
                 compaction = Some((job.read.map.ino, job.slot, job.waiting_call, Attempt::Declined))
             }
-            Work::Flush(_) | Work::Deferred(..) => self.data.writeback.stop_waiting(id),
+            Work::Flush(_) | Work::Deferred(..) | Work::PipelinedRename(_) => {
+                self.data.writeback.stop_waiting(id)
+            }
             Work::RestoreChunk(upload_id) => {
                 self.data.chunks.cancel_uploads(&mut cluster.io, id);
                 self.data.restoring.remove(&upload_id);
@@ -732,6 +743,7 @@ impl Calls {
             self.finish(cluster, later_piece, Err(status));
         }
         self.data.merges.remove(id);
+        self.unsent_renames.remove(&id);
         self.release_renamed_tree(cluster, id);
         cluster.policy.speculation.calls.remove(&id);
         for waiting in self.data.table.on_finished(id) {

@@ -51,9 +51,6 @@ impl Calls {
             self.directory_renames.entry(id).or_default().extend(tree.delegations(cluster));
         }
 
-        if !files.is_empty() {
-            self.data.writeback.on_rename_delayed(cluster, files.keys());
-        }
         if self.directory_renames.contains_key(&id) {
             files.extend(cluster.requests.journal.last_entry().map(|last| (JOURNAL, last)));
         }

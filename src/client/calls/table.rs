@@ -54,6 +54,8 @@ pub(crate) enum Work {
     Flush(FlushScope),
     /// A call that is waiting to start.
     Deferred(Box<Call>, Resume),
+    /// A rename that was [sent early](super::pipelined_renames).
+    PipelinedRename(Box<Op>),
     EndSession,
 }
 

@@ -209,6 +209,7 @@ impl Calls {
     pub(crate) fn resume(&mut self, cluster: &mut Cluster, id: CallId) {
         let Some((new, then)) = self.data.table.take_deferred(id) else { return };
         self.data.writeback.stop_waiting(id);
+        self.unsent_renames.remove(&id);
         cluster.io.disarm(Timer::Call(id));
         match (then, &new.call) {
             (Resume::WriteThrough, _) => self.write_through(cluster, new),

@@ -87,7 +87,7 @@ impl Cluster {
         for batch in reads.chunks(MARKED_FILES_MAX) {
             // Without a write set, the caches stay in use even if the request times out.
             let op = Op::MarkRead(Needs(batch.to_vec()));
-            self.requests.send_op(&mut self.io, op, None, RequestPurpose::MarkRead);
+            self.requests.send_op(&mut self.io, op, None, None, RequestPurpose::MarkRead);
         }
     }
 

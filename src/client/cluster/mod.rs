@@ -4,6 +4,7 @@
 
 mod access_times;
 mod acquire;
+mod busy_directories;
 mod covered_files;
 mod losses;
 mod opens;
@@ -17,9 +18,10 @@ use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
 use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
+use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT, Timestamp};
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::internal::library::STAGING_SINCE;
+use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 
@@ -62,6 +64,8 @@ pub(crate) struct Cluster {
     /// When the leader may next be told of a refused write.
     next_refusal_report: Time,
     large_files: LargeFiles,
+    /// The latest time that was reported for a busy directory.
+    last_reported: Timestamp,
     /// Decides when to request and return write delegations.
     pub(crate) policy: DelegationPolicy,
     awaiting_open_reports: Vec<AwaitingReports>,
@@ -100,6 +104,7 @@ impl Cluster {
             reads: Reads::default(),
             next_refusal_report: Time(0),
             large_files: LargeFiles::default(),
+            last_reported: Timestamp::default(),
             policy: DelegationPolicy::default(),
             awaiting_open_reports: Vec::new(),
             write_returns: VecDeque::new(),
@@ -238,8 +243,13 @@ impl Cluster {
 
     /// Sends a namespace mutation.
     pub(crate) fn send_op(&mut self, op: Op, purpose: RequestPurpose) {
+        self.send_op_after(op, None, purpose);
+    }
+
+    /// Like [`Self::send_op`]. The cluster refuses the operation unless the commit has succeeded.
+    fn send_op_after(&mut self, op: Op, commit: Option<SentCommit>, purpose: RequestPurpose) {
         let write_set = self.io.config.caches.then(|| self.cache.begin_change(self.io.now, &op));
-        self.requests.send_op(&mut self.io, op, write_set, purpose);
+        self.requests.send_op(&mut self.io, op, write_set, commit, purpose);
     }
 
     /// Updates the cache from a completed request. Returns the inodes that it unlinked or renamed.
@@ -275,7 +285,8 @@ impl Cluster {
             Ok(response)
                 if completed.is_current && !self.may_be_outdated_xattr(&completed.body) =>
             {
-                self.cache.on_reply(&completed.body, response, self.retention(&completed.purpose))
+                self.cache.on_reply(&completed.body, response, self.retention(&completed.purpose));
+                self.on_search_granted(completed.sent, response);
             }
             _ => {}
         }

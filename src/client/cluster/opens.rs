@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
+use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query};
 
@@ -115,9 +116,9 @@ impl Cluster {
     }
 
     /// Sends a call's operation. If it unlinks an open file, reports the open first.
-    pub(crate) fn send_op_for_call(&mut self, op: Op, call: CallId) {
+    pub(crate) fn send_op_for_call(&mut self, op: Op, call: CallId, after: Option<SentCommit>) {
         let removed = op.footprint().names().find(|dentry| dentry.unlinks_inode()).cloned();
-        let entry = removed.map(|dentry| self.cache.dentries.entry(dentry.directory, &dentry.name));
+        let entry = removed.map(|dentry| self.cache.peek_entry(dentry.directory, &dentry.name));
         if let Some(Entry::Present(ino)) = entry {
             self.release_before_unlink(ino);
         }
@@ -128,14 +129,14 @@ impl Cluster {
             Some(Entry::Unknown) => {
                 self.open_inodes.unreported().take(limits::RECLAIM_ITEMS_MAX).collect()
             }
-            _ => return self.send_op(op, RequestPurpose::Call(call)),
+            _ => return self.send_op_after(op, after, RequestPurpose::Call(call)),
         };
         if inos.is_empty() {
-            return self.send_op(op, RequestPurpose::Call(call));
+            return self.send_op_after(op, after, RequestPurpose::Call(call));
         }
         inos.iter().for_each(|ino| self.report_open(*ino));
         let has_more = inos.len() == limits::RECLAIM_ITEMS_MAX;
-        self.awaiting_open_reports.push(AwaitingReports { inos, has_more, call, op });
+        self.awaiting_open_reports.push(AwaitingReports { inos, has_more, call, op, after });
     }
 
     /// Drops the operations of these calls that have not been sent yet.
@@ -204,11 +205,11 @@ impl Cluster {
         if has_failed {
             return due.into_iter().map(|waiting| waiting.call).collect();
         }
-        for AwaitingReports { has_more, call, op, .. } in due {
+        for AwaitingReports { has_more, call, op, after, .. } in due {
             if has_more {
-                self.send_op_for_call(op, call);
+                self.send_op_for_call(op, call, after);
             } else {
-                self.send_op(op, RequestPurpose::Call(call));
+                self.send_op_after(op, after, RequestPurpose::Call(call));
             }
         }
         Vec::new()
@@ -226,6 +227,7 @@ impl Cluster {
             // This drops the delegations and restarts the reclaim without them.
             return self.void_delegations();
         }
+        self.drop_search_delegations();
         // Write delegations are in the log, so the new leader already knows them.
         let mut rights = self.cache.delegations.volatile();
         // Include recalled delegations whose data the kernel has not dropped yet. The new leader

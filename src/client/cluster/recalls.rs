@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
 use dfs_proto::wire::internal::DATA_DELEGATION;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Recall, Response};
 
 use super::Cluster;
@@ -45,7 +46,7 @@ impl Cluster {
                         self.file_pages.void(row.attributes.ino);
                     }
                     let keep = Delegation::NAMES.with(Delegation::WRITE).with(Delegation::FILES);
-                    self.revoke(Some(id), directory, keep);
+                    self.revoke(Some(id), directory, keep.with(SEARCH_DELEGATION));
                     self.invalidate(Some(id), Invalidation::Name { directory, name });
                 }
             }

@@ -15,8 +15,8 @@
 //! - Directory recalls in quick succession suggest that another session is traversing a new
 //!   subtree. With each recall, this session then also returns the delegations on a growing number
 //!   of idle subdirectories.
-//! - If another session or a rename just had to wait for a new file in a shared directory, this
-//!   session commits further such files and returns their delegations as soon as they are closed.
+//! - If another session just had to wait for a new file in a shared directory, this session commits
+//!   further such files and returns their delegations as soon as they are closed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -19,8 +19,11 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Cookie, Delegation, FileKind, InodeId, Name, Timestamp};
+use dfs_proto::types::{
+    Attributes, Cookie, Delegation, FileKind, InodeId, Name, SNAPSHOTS, Timestamp,
+};
 use dfs_proto::wire::footprint::{AffectedEntry, NameUse};
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Request, Response};
 use dfs_proto::wire::namespace::{
     DirectoryEntry, LockOutcome, NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes,
@@ -28,11 +31,13 @@ use dfs_proto::wire::namespace::{
 
 use super::allowance::{Allowance, ITEM_BYTES, QUERY_BYTES};
 use super::delegated_directories::DelegatedDirectories;
-use super::delegations::{DelegationTable, Retention};
+use super::delegations::{DelegationTable, NAMED, Retention};
 use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::hashed_entry::HashedEntry;
 use super::in_flight::InFlightChanges;
+use super::search::Permissions;
 use super::shuffle::{ListedFile, ShufflePrefetch};
+use super::xattrs::ACL_NAMES;
 use crate::lru::Lru;
 use crate::metadata::predictor::{DirectoryPrefetch, ListedKind, Listings, PrefetchWindow};
 use crate::requests::write_set::WriteSet;
@@ -74,6 +79,8 @@ pub(crate) struct MetadataCache {
     /// The parent and name under which a directory was last seen. Any remote change in a directory
     /// recalls its delegation, but its entry stays cached in the parent, and this finds it there.
     directory_hints: Lru<InodeId, (InodeId, Name)>,
+    /// Injects `SharingBug::OwnChmodIgnored`.
+    pub(crate) ignores_own_chmod: bool,
 }
 
 impl MetadataCache {
@@ -152,7 +159,9 @@ impl MetadataCache {
             // The kernel constantly asks for extended attributes that most inodes lack. Answer
             // those queries from the inode's `xattrs` flags, which show the absence.
             Query::Xattr { ino, name } => {
-                let attrs = self.attributes(now, *ino)?;
+                let Some(attrs) = self.attributes(now, *ino) else {
+                    return self.searched_acl(now, *ino, name.as_bytes());
+                };
                 if let Some(count) = attrs.replicas.0.chosen()
                     && name.as_bytes() == REPLICAS_ATTRIBUTE
                 {
@@ -172,16 +181,62 @@ impl MetadataCache {
         Some(Ok(answer))
     }
 
+    /// Serves a permission check's query for an ACL under a search delegation.
+    fn searched_acl(
+        &mut self,
+        now: Time,
+        directory: InodeId,
+        name: &[u8],
+    ) -> Option<Result<QueryReply, Status>> {
+        let cached = self.permissions(now, directory).filter(|_| ACL_NAMES.contains(&name))?;
+        if !cached.attributes.xattrs.has(XattrFlags::of_name(name)) {
+            return Some(Err(Status::NoData));
+        }
+        Some(Ok(QueryReply::Xattr(cached.acls.get(name)?.clone())))
+    }
+
+    /// What is cached under the directory's search delegation, if it is valid now.
+    pub(crate) fn permissions(&mut self, now: Time, directory: InodeId) -> Option<&Permissions> {
+        let is_changing = self.in_flight.is_changing_itself(directory) && !self.ignores_own_chmod;
+        if is_changing || self.in_flight.has_overflowed() || !self.delegations.has_lease(now) {
+            return None;
+        }
+        self.delegations.mark_used(directory);
+        self.delegations.search.permissions(directory)
+    }
+
     /// Looks up a name. Returns `Unknown` if the cached entry may not be used now.
     pub(crate) fn entry(&mut self, now: Time, directory: InodeId, name: &Name) -> Entry {
-        if self.in_flight.is_changing_name(directory, name) || !self.may_use_entries(now, directory)
-        {
+        if self.in_flight.is_changing_name(directory, name) {
             return Entry::Unknown;
+        }
+        if !self.may_use_entries(now, directory) {
+            let has_lease = self.delegations.has_lease(now);
+            return if has_lease { self.searched_entry(directory, name) } else { Entry::Unknown };
         }
         self.delegations.mark_used(directory);
         match self.delegated_dirs.entry(directory, name) {
             Some(entry) => entry,
             None => self.dentries.entry(directory, name),
+        }
+    }
+
+    /// Under `NAMES`, only the other caches count, because the kernel may then keep the entry.
+    fn searched_entry(&self, directory: InodeId, name: &Name) -> Entry {
+        let child = self.delegations.search.child(directory, name);
+        let has_names = || self.delegations.held(directory).contains(Delegation::NAMES);
+        child.filter(|_| !has_names()).map_or(Entry::Unknown, Entry::Present)
+    }
+
+    /// Caches a name under the search delegation, if the session has one, and the reply has
+    /// granted a delegation on the inode. `.snap` comes and goes without a recall.
+    fn store_searched_name(&mut self, directory: InodeId, name: &Name, grant: Option<&Grant>) {
+        if let Some(&Grant { ino, rights }) = grant.filter(|_| !self.delegations.search.is_empty())
+            && Delegation(rights.0 & self.delegations.held(ino).0).intersects(NAMED)
+            && !self.delegations.is_returning(ino)
+            && name.as_bytes() != SNAPSHOTS
+        {
+            self.delegations.search.store_name(directory, name, ino);
         }
     }
 
@@ -226,7 +281,10 @@ impl MetadataCache {
     /// The last known state of the entry, whether or not it is still valid.
     pub(crate) fn peek_entry(&self, directory: InodeId, name: &Name) -> Entry {
         let delegated = self.delegated_dirs.entry(directory, name);
-        delegated.unwrap_or_else(|| self.dentries.peek(directory, name))
+        delegated.unwrap_or_else(|| match self.dentries.peek(directory, name) {
+            Entry::Unknown => self.searched_entry(directory, name),
+            entry => entry,
+        })
     }
 
     /// Returns the inodes that need write delegations for the operation to run locally. Returns
@@ -423,6 +481,7 @@ impl MetadataCache {
                 if self.is_granted(grants, attributes.ino, Delegation::READ) {
                     self.store_entry(*parent, name, attributes);
                 }
+                self.store_searched_name(*parent, name, grant_on(grants, attributes.ino));
                 self.store_attributes(attributes, grants);
             }
             (Query::Lookup { parent, name }, QueryReply::Absent)
@@ -437,10 +496,11 @@ impl MetadataCache {
             }
             // This reply grants nothing. But if the attributes are still cached, no recall has
             // preceded it, so they describe the same state of the inode.
-            (Query::Xattr { ino, name }, QueryReply::Xattr(value))
-                if !self.in_flight.is_changing_inode(*ino) =>
-            {
-                if let Some(&attributes) = self.delegations.cached_attributes(*ino) {
+            (Query::Xattr { ino, name }, QueryReply::Xattr(value)) => {
+                self.delegations.search.store_acl(*ino, name.as_bytes(), value);
+                if let Some(&attributes) = self.delegations.cached_attributes(*ino)
+                    && !self.in_flight.is_changing_inode(*ino)
+                {
                     self.delegations.store_acl(&attributes, name.as_bytes(), value);
                 }
             }
@@ -473,6 +533,7 @@ impl MetadataCache {
                 for entry in entries.iter().filter(|entry| entry.attributes_valid) {
                     let rights = granted.get(&entry.attributes.ino).copied().unwrap_or_default();
                     let grant = Grant { ino: entry.attributes.ino, rights };
+                    self.store_searched_name(*ino, &entry.name, Some(&grant));
                     self.store_attributes(&entry.attributes, &[grant]);
                 }
             }
@@ -490,6 +551,10 @@ impl MetadataCache {
 
     fn store_attributes(&mut self, attributes: &Attributes, grants: &[Grant]) {
         let ino = attributes.ino;
+        if attributes.kind == FileKind::Directory && self.is_granted(grants, ino, SEARCH_DELEGATION)
+        {
+            self.delegations.search.store_attributes(attributes);
+        }
         if self.is_granted(grants, ino, Delegation::READ) || self.delegations.holds_write(ino) {
             self.delegations.store_attributes(attributes);
         }
@@ -640,9 +705,13 @@ impl MetadataCache {
             if !write_set.names.is_empty() && !is_parent {
                 self.delegations.invalidate_entry(ino);
             }
+            if !is_parent && !self.ignores_own_chmod {
+                self.delegations.search.invalidate_permissions(ino);
+            }
         }
         for (directory, name) in &write_set.names {
             self.dentries.invalidate(*directory, name);
+            self.delegations.search.invalidate_name(*directory, name);
             self.dentries.invalidate_listing(*directory);
             self.delegations.invalidate_attributes(*directory);
         }
@@ -653,6 +722,7 @@ impl MetadataCache {
             // affected.
             let delegated = &self.delegated_dirs;
             self.delegations.invalidate_attributes_except(|ino| delegated.contains(ino));
+            self.delegations.search.invalidate_all();
             let names = write_set.names.iter();
             let changed = Vec::from_iter(names.map(|(parent, it)| HashedEntry::new(*parent, it)));
             self.delegations.invalidate_entries_if(|entry| changed.contains(entry));
@@ -701,6 +771,7 @@ impl MetadataCache {
             let entry = match (usage, replied, moved) {
                 (NameUse::Added, OpReply::Entry { attributes, .. }, _) => {
                     self.store_entry(*directory, name, attributes);
+                    self.store_searched_name(*directory, name, grant_on(grants, attributes.ino));
                     Entry::Present(attributes.ino)
                 }
                 (NameUse::Removed, ..) => Entry::Absent,
@@ -735,6 +806,10 @@ impl MetadataCache {
         self.delegated_dirs.check_invariants();
         self.in_flight.check_invariants();
     }
+}
+
+fn grant_on(grants: &[Grant], ino: InodeId) -> Option<&Grant> {
+    grants.iter().find(|grant| grant.ino == ino)
 }
 
 fn listed(

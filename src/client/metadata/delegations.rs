@@ -13,6 +13,8 @@
 //! `DATA_DELEGATION` is what remains of `READ` on an open file when only its attributes or links
 //! change. The client caches nothing under it, but the kernel keeps the file's pages.
 //!
+//! `SEARCH_DELEGATION` covers the permissions of a busy directory (see [`super::search`]).
+//!
 //! The client and the leader share no clock. The client counts the lease from when it *sent* the
 //! renewal, and the leader counts from when the renewal arrived, so the lease always expires on the
 //! client first. Each client sends one small renewal message per second.
@@ -34,13 +36,15 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Name, Term};
-use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, DATA_DELEGATION, XattrSet};
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
+use dfs_proto::wire::internal::{DATA_DELEGATION, XattrSet};
 use dfs_proto::wire::message::Grant;
 
 use super::delegated_directories::DelegatedDirectories;
 use super::hashed_entry::HashedEntry;
+use super::search::SearchCache;
 use super::write_state::WriteState;
-use super::xattrs::{ACL_NAMES, CachedXattrs};
+use super::xattrs::{ACL_NAMES, CachedXattrs, is_cacheable_acl};
 use crate::interface::LossScope;
 use crate::lru::Lru;
 
@@ -50,7 +54,9 @@ const LEASE: Duration = limits::SESSION_LEASE.saturating_sub(limits::SESSION_MAR
 /// Delegations that the leader holds only in memory, and that must be reclaimed after a leader
 /// change.
 pub(crate) const VOLATILE: Delegation =
-    Delegation(PAGES.0 | Delegation::NAMES.0 | Delegation::FILES.0);
+    Delegation(PAGES.0 | Delegation::NAMES.0 | Delegation::FILES.0 | SEARCH_DELEGATION.0);
+/// Delegations that the leader recalls before the inode is renamed or loses a name.
+pub(super) const NAMED: Delegation = Delegation(Delegation::READ.0 | SEARCH_DELEGATION.0);
 /// Delegations under which the kernel may keep a file's pages.
 pub(crate) const PAGES: Delegation = Delegation(Delegation::READ.0 | DATA_DELEGATION.0);
 /// Delegations that allow caching attributes, layout and data.
@@ -144,6 +150,7 @@ pub(crate) struct DelegationTable {
     returns_unused: bool,
     /// Index of `covered_by`, with the file.
     covered: BTreeSet<(HashedEntry, InodeId)>,
+    pub(crate) search: SearchCache,
     /// Injects [`crate::InjectedBug::OldAclKept`].
     pub(crate) keeps_old_acls: bool,
 }
@@ -239,7 +246,13 @@ impl DelegationTable {
         if self.is_returning(grant.ino) {
             return;
         }
-        let rights = Delegation(grant.rights.0 & VOLATILE.0);
+        let mut rights = Delegation(grant.rights.0 & VOLATILE.0);
+        if rights.contains(SEARCH_DELEGATION) {
+            match self.holds_write(grant.ino) {
+                true => rights = rights.without(SEARCH_DELEGATION),
+                false => self.search.begin(grant.ino),
+            }
+        }
         if !rights.is_empty() {
             let new = InodeDelegations::default;
             let held = match retention {
@@ -327,6 +340,12 @@ impl DelegationTable {
     fn add_write(&mut self, ino: InodeId) -> &mut InodeDelegations {
         self.unused.remove(&ino);
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
+        // The leader does not recall it from the writer, whose local changes would outdate it.
+        if held.rights.contains(SEARCH_DELEGATION) {
+            held.rights = held.rights.without(SEARCH_DELEGATION);
+            self.search.end(ino);
+            self.search.on_revoked(ino);
+        }
         if !held.rights.contains(Delegation::WRITE) {
             self.write_delegation_count += 1;
             held.xattrs = None;
@@ -406,6 +425,12 @@ impl DelegationTable {
             held.attributes = None;
             held.target = None;
             held.only_entry = None;
+        }
+        if lost.contains(SEARCH_DELEGATION) {
+            self.search.end(ino);
+        }
+        if !held.rights.intersects(NAMED) && !self.search.is_empty() {
+            self.search.on_revoked(ino);
         }
         if held.rights.is_empty() {
             self.held.remove(&ino);
@@ -631,8 +656,7 @@ impl DelegationTable {
     /// Caches an extended attribute that the inode had along with the attributes `of`, if it is an
     /// ACL. That of `.snap` is not cached, because it follows changes to another inode.
     pub(crate) fn store_acl(&mut self, of: &Attributes, name: &[u8], value: &Bytes) {
-        if ACL_NAMES.contains(&name)
-            && value.len() <= CACHED_ACL_BYTES_MAX
+        if is_cacheable_acl(name, value)
             && !of.xattrs.has(XattrFlags::SNAPSHOTS)
             && let Some(held) = self.held.get_mut(&of.ino)
             && held.attributes.is_some_and(|cached| cached.version == of.version)
@@ -683,6 +707,7 @@ impl DelegationTable {
     }
 
     pub(crate) fn invalidate_all_attributes(&mut self) {
+        self.search.invalidate_all();
         self.held.values_mut().for_each(|held| (held.attributes, held.xattrs) = (None, None));
     }
 
@@ -732,6 +757,10 @@ impl DelegationTable {
     /// Asserts that the LRU order is correct and that nothing is cached without a delegation.
     pub(crate) fn check_invariants(&self) {
         self.held.check_invariants();
+        self.search.check_invariants(|ino| self.held(ino).intersects(NAMED));
+        let searched = self.held.iter().filter(|(_, it)| it.rights.contains(SEARCH_DELEGATION));
+        let searched = BTreeSet::from_iter(searched.map(|(ino, _)| ino));
+        assert_eq!(searched, self.search.directories().collect());
         let returning = self.writes.values().filter(|state| state.is_returning);
         assert_eq!(returning.count(), self.returning_write_count);
         assert!(

@@ -88,6 +88,15 @@ impl InFlightChanges {
         self.inodes.contains_key(&ino)
     }
 
+    /// Like [`Self::is_changing_inode`], for more than the directory's entries.
+    pub(crate) fn is_changing_itself(&self, directory: InodeId) -> bool {
+        self.inodes.get(&directory).is_some_and(|changes| {
+            // A write set has the directory once for each of its names.
+            let names = self.names.iter().filter(|((parent, _), _)| *parent == directory);
+            *changes > names.map(|(_, count)| count).sum()
+        })
+    }
+
     /// Whether an operation that is in flight or uncertain changes the name.
     pub(crate) fn is_changing_name(&self, directory: InodeId, name: &Name) -> bool {
         !self.names.is_empty() && self.names.contains_key(&(directory, name.clone()))

@@ -21,6 +21,7 @@ pub(crate) mod read_times;
 pub(crate) mod reclaim;
 pub(crate) mod revocations;
 pub(crate) mod scans;
+mod search;
 pub(crate) mod shuffle;
 pub(crate) mod write_state;
 pub(crate) mod xattrs;

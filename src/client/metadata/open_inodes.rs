@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::internal::IdMap;
 use dfs_proto::types::{Attributes, InodeId};
+use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::namespace::{Op, Query};
 
 use crate::ids::CallId;
@@ -183,6 +184,8 @@ pub(crate) struct AwaitingReports {
     pub(crate) has_more: bool,
     pub(crate) call: CallId,
     pub(crate) op: Op,
+    /// The commit that the operation follows.
+    pub(crate) after: Option<SentCommit>,
 }
 
 #[cfg(test)]

@@ -4,8 +4,13 @@
 use bytes::Bytes;
 use dfs_proto::internal::{acl_with_mode, record_bytes, replace_presence};
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
+use dfs_proto::wire::internal::CACHED_ACL_BYTES_MAX;
 
 pub(crate) const ACL_NAMES: [&[u8]; 2] = [ACCESS_ACL, DEFAULT_ACL];
+
+pub(crate) fn is_cacheable_acl(name: &[u8], value: &[u8]) -> bool {
+    ACL_NAMES.contains(&name) && value.len() <= CACHED_ACL_BYTES_MAX
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct CachedXattrs {

@@ -14,6 +14,7 @@
 mod cancel;
 mod inline_budget;
 pub(crate) mod journal;
+pub(crate) mod pipelining;
 mod reconnecting;
 mod revoke_delay;
 mod router;
@@ -22,6 +23,7 @@ mod standby;
 pub(crate) mod write_set;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +39,7 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
 use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
+use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::internal::relinks::Relinks;
 use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
@@ -63,6 +66,8 @@ const REDIRECTS_BEFORE_BACKOFF: u32 = 4;
 const BUSY_REPLIES_MAX: u32 = 3;
 /// The delay between probe rounds equals the backoff after this many failed attempts.
 const PROBE_BACKOFF_ATTEMPTS: u32 = 4;
+/// Two clocks diverge by at most one part in this many, since NTP slews each by up to 500 ppm.
+const CLOCK_DRIFT: u32 = 1000;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
@@ -188,6 +193,10 @@ struct Pending {
     deadline: Time,
     /// The journal entry that must be applied first.
     after_entry: Option<u64>,
+    /// Whether the request is sent as soon as that entry is; see [`pipelining`].
+    follows_batch: bool,
+    /// The commit that must succeed first. Otherwise the result is `TooEarly`.
+    after_commit: Option<SentCommit>,
     /// `None` until an operation is first sent, and for other requests.
     number: Option<RequestNumber>,
     /// Whether the operation is being canceled; see [`cancel`].
@@ -255,8 +264,8 @@ pub(crate) struct Requests {
     is_map_requested: bool,
     /// Calls waiting for the next cluster map refresh.
     awaiting_map: Vec<CallId>,
-    /// The cluster time that the leader reported last, and when it arrived.
-    cluster_time: Option<(Time, Timestamp)>,
+    /// The cluster time that the leader reported last, and from when until when that was awaited.
+    cluster_time: Option<(Range<Time>, Timestamp)>,
 }
 
 impl Requests {
@@ -294,7 +303,12 @@ impl Requests {
         purpose: RequestPurpose,
         timeout: Duration,
     ) {
-        self.add(io, Body::Plain(request), None, target, purpose, timeout);
+        let after_entry = self.journal.last_before_request(&request);
+        // The other prefetches recall nothing.
+        let inspects = io.environment.inspects || purpose == RequestPurpose::PrefetchListing;
+        let inspection = inspects.then_some(Freshness::Current);
+        let pending = Pending::new(Body::Plain(request), target, purpose, io.now + timeout);
+        self.start(io, Pending { inspection, ..pending }, after_entry);
     }
 
     /// Like [`Self::send_request`], for a namespace mutation.
@@ -303,10 +317,14 @@ impl Requests {
         io: &mut Io,
         op: Op,
         write_set: Option<WriteSet>,
+        after_commit: Option<SentCommit>,
         purpose: RequestPurpose,
     ) {
-        let timeout = io.timeouts.for_op(&op);
-        self.add(io, Body::Op(op), write_set, Target::Leader, purpose, timeout);
+        let deadline = io.now + io.timeouts.for_op(&op);
+        let after_entry = self.journal.last_before_op(&op, write_set.as_ref());
+        let follows_batch = after_entry.is_some() && self.may_follow_batch(io, &op);
+        let pending = Pending::new(Body::Op(op), Target::Leader, purpose, deadline);
+        self.start(io, Pending { write_set, follows_batch, after_commit, ..pending }, after_entry);
     }
 
     /// Sends a lookup in a delegated directory, where the name is known to refer to `child`. It
@@ -337,28 +355,6 @@ impl Requests {
         self.start(io, Pending { inspection: Some(freshness), ..pending }, after_entry);
     }
 
-    fn add(
-        &mut self,
-        io: &mut Io,
-        body: Body,
-        write_set: Option<WriteSet>,
-        target: Target,
-        purpose: RequestPurpose,
-        timeout: Duration,
-    ) {
-        let deadline = io.now + timeout;
-        let after_entry = match &body {
-            Body::Op(op) => self.journal.last_before_op(op, write_set.as_ref()),
-            Body::Plain(request) => self.journal.last_before_request(request),
-        };
-        // The other prefetches recall nothing.
-        let inspects = io.environment.inspects || purpose == RequestPurpose::PrefetchListing;
-        let inspection = inspects.then_some(Freshness::Current);
-        let pending =
-            Pending { write_set, inspection, ..Pending::new(body, target, purpose, deadline) };
-        self.start(io, pending, after_entry);
-    }
-
     /// Sends the request once the journal entry `after_entry` is applied.
     fn start(&mut self, io: &mut Io, pending: Pending, after_entry: Option<u64>) {
         let after_entry =
@@ -371,7 +367,15 @@ impl Requests {
 
     /// Estimates the current cluster time. `None` before the first renewal of the session.
     pub(crate) fn cluster_now(&self, now: Time) -> Option<Timestamp> {
-        self.cluster_time.map(|(received, time)| time.after(now.since(received)))
+        self.cluster_time.as_ref().map(|(request, time)| time.after(now.since(request.end)))
+    }
+
+    /// The earliest and latest possible cluster time. [`Self::cluster_now`] lags by the latency of
+    /// the last renewal's reply.
+    pub(crate) fn cluster_time_bounds(&self, now: Time) -> Option<RangeInclusive<Timestamp>> {
+        let (request, time) = self.cluster_time.as_ref()?;
+        let (least, most) = (now.since(request.end), now.since(request.start));
+        Some(time.after(least - least / CLOCK_DRIFT)..=time.after(most + most / CLOCK_DRIFT))
     }
 
     /// Overlays pending journal entries on attributes from the leader, and returns whether there
@@ -549,7 +553,7 @@ impl Requests {
             if let Response::Renewed { time, .. } = &response
                 && is_current
             {
-                self.cluster_time = Some((io.now, *time));
+                self.cluster_time = Some((sent..io.now, *time));
             }
             self.note_epoch(io, *epoch);
         }
@@ -661,6 +665,13 @@ impl Requests {
                     self.retire_number(io, number);
                 }
             }
+            // The batch was lost or refused. This refusal is cached too.
+            Status::TooEarly if pending.follows_batch && pending.after_commit.is_none() => {
+                pending.follows_batch = false;
+                if let Some(number) = pending.take_number() {
+                    self.retire_number(io, number);
+                }
+            }
             // Retry, because the unresponsive delegation holder may recover before the deadline.
             Status::SilentWriter => {
                 let is_lookup = matches!(
@@ -704,7 +715,7 @@ impl Requests {
         if is_held || pending.needs_session() && !io.is_ready() {
             return; // `on_session` sends it once the session is open.
         }
-        if let Some(step) = pending.after_entry.filter(|step| !self.journal.is_applied(*step)) {
+        if let Some(step) = pending.blocking_entry(&self.journal) {
             self.journal.flush_now(io.now);
             self.behind_journal.insert((step, id));
             return;
@@ -752,7 +763,10 @@ impl Requests {
                 if pending.refused_below.0 == 0 {
                     pending.refused_below = answered_below;
                 }
-                let op = if pending.is_canceling { Op::nothing() } else { op.clone() };
+                let op = match pending.is_canceling {
+                    true => Op::nothing(),
+                    false => pending.with_dependency(io, &self.journal, op.clone()),
+                };
                 Request::Namespace { number, answered_below, oldest_open_upload, op }
             }
         };
@@ -1006,6 +1020,8 @@ impl Pending {
             purpose,
             deadline,
             after_entry: None,
+            follows_batch: false,
+            after_commit: None,
             number: None,
             is_canceling: false,
             refused_below: RequestNumber(0),

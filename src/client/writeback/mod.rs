@@ -56,7 +56,6 @@ pub(crate) use self::waits::WaitPurpose;
 use self::waits::Waits;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
-use crate::delegation_policy::speculation::WINDOW;
 use crate::ids::CallId;
 use crate::interface::{Call, Invalidation, Reply};
 use crate::io::Timer;
@@ -857,19 +856,6 @@ impl Writeback {
         }
         cluster.now() < cluster.policy.speculation.return_on_close_until
             && self.is_new_and_closed(cluster, ino)
-    }
-
-    /// Called when a rename at the leader waits for these files. If the application writes, closes
-    /// and renames, the next commits start at the close, and overlap the rename's lookups. One that
-    /// also sets attributes may still need the delegation after the close.
-    pub(crate) fn on_rename_delayed<'a>(
-        &self,
-        cluster: &mut Cluster,
-        mut files: impl Iterator<Item = &'a InodeId>,
-    ) {
-        if files.all(|&ino| self.is_new_and_closed(cluster, ino) && self.dirty.sets_times(ino)) {
-            cluster.policy.speculation.return_on_close_until = cluster.now() + WINDOW;
-        }
     }
 
     /// Whether the file is dirty, has no committed data yet, and has been closed. Only files that

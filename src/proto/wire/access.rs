@@ -130,6 +130,7 @@ fn required_for_op(op: &Op) -> Access {
         | Op::StageTree(_)
         | Op::Unlink { .. }
         | Op::Rmdir { .. }
+        | Op::Pipelined(_)
         | Op::Rename { .. }
         | Op::SetAttributes { .. }
         | Op::Write { .. }

@@ -60,6 +60,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
         Op::StageFile(Needs(new)) => name(&new.name),
         Op::Publish(Needs(file)) => name(&file.name),
         Op::StageTree(_) => Ok(()),
+        Op::Pipelined(Needs(pipelined)) => self::op(&pipelined.op()),
         Op::Rename { from_name, to_name, .. } => {
             name(from_name)?;
             name(to_name)

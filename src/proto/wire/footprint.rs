@@ -147,6 +147,8 @@ impl Op {
             // Nothing that a session has cached becomes invalid.
             Op::CompactFiles(_) | Op::BeginSave(_) | Op::MarkRead(_) => empty,
             Op::ClaimStores(_) | Op::ReleaseStores(_) => empty,
+            // Clients and the leader work with the unwrapped operation.
+            Op::Pipelined(_) => empty,
             // `Commit` and `Batch` need no footprint, because they flush changes made under write
             // delegations. The session already knows the result, and no other session has those
             // inodes cached.

@@ -9,8 +9,10 @@ pub mod mount_risks;
 pub mod own_entries;
 pub mod owner_access;
 pub mod patience;
+pub mod pipelining;
 pub mod relinks;
 pub mod saves;
+pub mod search;
 pub mod sessions;
 pub mod store_claims;
 

@@ -25,6 +25,7 @@ use crate::types::{
 use crate::wire::internal::mount_risks::MountAtRisk;
 use crate::wire::internal::own_entries::OwnEntries;
 use crate::wire::internal::owner_access::OwnerAccess;
+use crate::wire::internal::pipelining::Pipelined;
 use crate::wire::internal::store_claims::StoreClaim;
 
 pub use super::inode::{ChunkClaim, NewKind, RenameMode, SetAttributes, SetTime};
@@ -261,6 +262,9 @@ pub enum Op {
     /// Ends such a claim, if the session has it ([`OpReply::Done`]).
     #[doc(hidden)]
     ReleaseStores(Needs<29, StoreClaim>),
+    /// Like `Rename` or `Rmdir`, but fails with `TooEarly` unless its dependency was applied.
+    #[doc(hidden)]
+    Pipelined(Needs<31, Pipelined>),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.

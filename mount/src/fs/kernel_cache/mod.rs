@@ -201,6 +201,11 @@ impl KernelCache {
         self.files.is_leased(now, ino)
     }
 
+    /// Whether the kernel caches only what a lease covers.
+    pub(super) fn is_strict(&self) -> bool {
+        self.ttls.is_strict()
+    }
+
     pub(super) fn is_under_quota(&self, ino: InodeId) -> bool {
         self.files.get(ino).is_some_and(|file| file.is_under_quota)
     }

@@ -416,6 +416,18 @@ impl Translator {
         }
     }
 
+    /// Whether this call's result goes straight to a GETATTR or LOOKUP, which Linux sends for each
+    /// directory on a path.
+    pub(crate) fn may_be_path_walk(&self, id: u64) -> bool {
+        matches!(
+            self.calls.continuation(CallId(id)),
+            Some(
+                Continuation::Attributes { .. }
+                    | Continuation::EntryOpReply { kind: ReplyKind::Lookup, .. }
+            )
+        )
+    }
+
     /// The request that this call answers with an entry, without resolving a name.
     pub(crate) fn entry_request(&self, id: u64) -> Option<Token> {
         match self.calls.continuation(CallId(id))? {

@@ -31,7 +31,7 @@ impl Namespace {
     }
 
     /// Whether this is a `.snap` directory.
-    pub(in crate::namespace) fn is_snap_dir(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_snap_dir(&self, ino: InodeId) -> bool {
         self.store.directory(ino).is_some_and(Inode::is_snap_dir)
     }
 

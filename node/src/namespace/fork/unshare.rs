@@ -99,6 +99,7 @@ impl Namespace {
             | Op::MarkRead(_)
             | Op::ClaimStores(_)
             | Op::ReleaseStores(_)
+            | Op::Pipelined(_)
             | Op::AdjustCredit(_)
             | Op::SetLock { .. }
             | Op::Measure(_) => Ok(()),

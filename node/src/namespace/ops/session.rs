@@ -15,6 +15,7 @@ use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, RequestNumber, SessionId, UploadId};
+use dfs_proto::wire::internal::pipelining::{Dependency, SentCommit};
 use dfs_proto::wire::namespace::OpReply;
 
 use crate::namespace::command::Effect;
@@ -218,6 +219,17 @@ impl Namespace {
         number: RequestNumber,
     ) -> Option<&Result<OpReply, Status>> {
         self.store.outcome(session, number.0).map(|outcome| &outcome.0)
+    }
+
+    /// Whether the session's earlier changes are known to have succeeded. That is false for a
+    /// commit whose outcome the client has already acknowledged.
+    pub(in crate::namespace) fn has_applied(&self, id: SessionId, dependency: Dependency) -> bool {
+        let has_succeeded = |commit: SentCommit| {
+            matches!(self.outcome(id, commit.request), Some(Ok(OpReply::Committed { outcomes, .. }))
+                if outcomes.get(commit.index as usize) == Some(&Ok(())))
+        };
+        self.session(id).is_some_and(|session| dependency.journal_entry <= session.last_step)
+            && dependency.commit.is_none_or(has_succeeded)
     }
 
     /// The inodes returned by cached `OpReply::Entry` outcomes, each with its request.

@@ -8,6 +8,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
+use dfs_proto::wire::internal::pipelining::Pipelined;
 use dfs_proto::wire::internal::relinks::{RELINKED_SINCE, Relinks};
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
@@ -64,7 +65,7 @@ impl Node {
     /// Applies an entry, dispatches its effects and replies to the peer waiting for it. Returns
     /// false, without changing anything, if the entry cannot be applied.
     pub(crate) fn on_committed(&mut self, index: u64, term: Term, data: &[u8]) -> bool {
-        let entry = match self.metadata.decode(data, self.io.config.level) {
+        let mut entry = match self.metadata.decode(data, self.io.config.level) {
             Ok(entry) => entry,
             Err(_) => {
                 tracing::error!(index, "this release is too old for a log entry; upgrade it");
@@ -89,6 +90,12 @@ impl Node {
             log_panic(index, data);
             return false;
         };
+
+        // The dependency has been checked, and plays no further part.
+        if let Command::Request { op, .. } = &mut entry.command {
+            Pipelined::unwrap(op);
+        }
+        let command = &entry.command;
         if self.io.config.level > self.metadata.namespace.level() {
             self.inject_divergence(command);
         }

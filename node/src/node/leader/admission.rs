@@ -22,6 +22,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
+use dfs_proto::wire::internal::pipelining::{Dependency, Pipelined};
 use dfs_proto::wire::internal::{DATA_DELEGATION, Freshness};
 use dfs_proto::wire::message::{Recall, Response};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SyncStage};
@@ -93,13 +94,14 @@ impl Admission {
     }
 
     /// Handles a client operation. Proposes it immediately unless it conflicts with other
-    /// operations or with other sessions' delegations.
+    /// operations or with other sessions' delegations. The log checks its `dependency`.
     pub fn admit(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
         reply_to: ReplyTo,
         op: Command,
+        dependency: Option<Dependency>,
     ) {
         let Command::Request { session, number, op: requested, .. } = &op else {
             unreachable!("only requests of clients are admitted")
@@ -135,7 +137,7 @@ impl Admission {
             return metadata.fail(io, reply_to, Status::Busy);
         }
         let names = lock_set::names(requested);
-        queue.add_op(id, reply_to, op, length, names);
+        queue.add_op(id, reply_to, op, length, names).dependency = dependency;
         self.advance_op(io, metadata, id);
     }
 
@@ -168,7 +170,7 @@ impl Admission {
         let decision = self.decide(io, metadata, id);
         let queue = &mut self.caching.queue;
         let Some(pending) = queue.op(id) else { return };
-        let reply_to = pending.reply_to;
+        let (reply_to, dependency) = (pending.reply_to, pending.dependency);
         match decision {
             Decision::Wait => {}
             Decision::Propose => {
@@ -179,6 +181,10 @@ impl Admission {
                     self.caching.newly_skipped.extend(skipped);
                 }
                 self.withhold_write_delegation(io, &metadata.namespace, &mut command);
+                if let (Command::Request { op, .. }, Some(dependency)) = (&mut command, dependency)
+                {
+                    *op = Pipelined::wrap(op.clone(), dependency);
+                }
                 let queue = &mut self.caching.queue;
                 let repetitions = queue.subtrees.begin_round(&metadata.namespace, id) - 1;
                 let repeated = (repetitions > 0).then(|| command.clone());
@@ -268,9 +274,8 @@ impl Admission {
             if queue.waits_for_hold(io.now, id, &lock_set) {
                 return Decision::Wait;
             }
-            for &(ino, _) in &lock_set.changes {
-                let is_single_change = lock_set.acquires.is_empty() && namespace.is_directory(ino);
-                queue.recalls.contention.on_change(io.now, id.session, ino, is_single_change);
+            for &(file, _) in lock_set.changes.iter().filter(|it| !namespace.is_directory(it.0)) {
+                queue.recalls.contention.on_change(io.now, id.session, file);
             }
             queue.set_lock_set(id, lock_set);
         }
@@ -522,7 +527,7 @@ impl Admission {
         let queue = &self.caching.queue;
         queue.is_changed_by_other(session, ino)
             || queue.recalls.is_write_recalled(session, ino)
-            || queue.recalls.contention.has_alternating_writers(ino)
+            || self.caching.busy.has_alternating_writers(ino)
             || self.is_in_busy_subtree(io, namespace, ino)
             || self.is_on_others_path(io, namespace, session, ino)
             || !namespace.quota_allows_delegation(session, ino)
@@ -651,11 +656,6 @@ impl Admission {
         };
         match result {
             Ok((answer, grants)) => {
-                if let QueryReply::Attributes(found) = &answer
-                    && grants.iter().any(|grant| grant.ino == found.ino)
-                {
-                    self.caching.pass_turn(io, session, found.ino);
-                }
                 let term = metadata.leader_term().unwrap_or_default();
                 let epoch = io.map.epoch;
                 let response = Response::QueryReply { answer, grants, term, epoch };

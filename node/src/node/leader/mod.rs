@@ -31,6 +31,8 @@ use dfs_proto::wire::activity::Waiting;
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::MemoryPressure;
 use dfs_proto::wire::internal::access_times::{ACCESS_TIMES_SINCE, RenewAfter, RenewedLease};
+use dfs_proto::wire::internal::pipelining::Pipelined;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, Space, WriteIf};
 
@@ -350,9 +352,11 @@ impl Leader {
         io: &mut Io,
         metadata: &mut MetadataStore,
         reply_to: ReplyTo,
-        command: Command,
+        mut command: Command,
     ) {
-        let Command::Request { session, number, ref op, .. } = command else { return };
+        let Command::Request { session, number, ref mut op, .. } = command else { return };
+        let dependency = Pipelined::unwrap(op);
+        let op = &*op;
         self.hot_directories.on_op(io.now, op);
         let Admission { caching, locks, .. } = &mut self.admission;
         if !caching.queue.recalls.is_overdue(io.now, session) {
@@ -386,7 +390,7 @@ impl Leader {
         if let Op::WriteIf(Needs(write)) = op {
             self.grants.on_commit(write);
         }
-        self.admission.admit(io, metadata, reply_to, command);
+        self.admission.admit(io, metadata, reply_to, command, dependency);
     }
 
     /// Queues a read until a quorum confirms that this node is still the leader.
@@ -758,16 +762,25 @@ impl Leader {
             }
             _ => BTreeSet::new(),
         };
-        let Caching { queue, delegations, .. } = caching;
+        let Caching { queue, delegations, busy, .. } = caching;
         for ino in committed {
             queue.recalls.on_writeback_committed(io.now, *session, ino);
         }
         let finished = queue.remove_op(OpId::new(*session, *number))?;
         let done = finished.lock_set.iter().filter(|_| applied.result.is_ok());
-        for (directory, _) in done.flat_map(|lock_set| &lock_set.names) {
-            queue.recalls.contention.on_entries_changed(*session, *directory);
-            for other in delegations.others_covering(*session, *directory) {
-                delegations.count_covered_change(other, *directory);
+        let mut previous = None;
+        for &(directory, _) in done.flat_map(|lock_set| &lock_set.names) {
+            for other in delegations.others_covering(*session, directory) {
+                delegations.count_covered_change(other, directory);
+            }
+            // A rename within the directory is one change.
+            if previous.replace(directory) == Some(directory) {
+                continue;
+            }
+
+            busy.on_entries_changed(io.now, *session, directory, finished.has_recalled(directory));
+            if busy.is_busy(directory) {
+                queue.recalls.contention.on_conflict(io.now, directory);
             }
         }
         finished.command.is_some().then_some(finished.reply_to)
@@ -802,8 +815,9 @@ impl Leader {
         grants: &[Grant],
     ) -> Vec<Attributes> {
         let Command::Request { op, .. } = applied.command else { return Vec::new() };
+        let either = Delegation::READ.with(SEARCH_DELEGATION);
         let may_cache = |ino: &InodeId| {
-            grants.iter().any(|grant| grant.ino == *ino && grant.rights.contains(Delegation::READ))
+            grants.iter().any(|grant| grant.ino == *ino && grant.rights.intersects(either))
         };
         let directories = coherence::lock_set::directories(op).into_iter().filter(may_cache);
         directories.filter_map(|ino| namespace.attributes(ino).ok()).collect()

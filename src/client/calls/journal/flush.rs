@@ -32,7 +32,8 @@ impl DataPath {
         requests.journal.keep_within(requests.inline_budget.window());
         match requests.journal.take(io.now, level) {
             Some(batch) => {
-                requests.send_op(io, batch, None, RequestPurpose::Journal);
+                requests.send_op(io, batch, None, None, RequestPurpose::Journal);
+                requests.on_batch_sent(io);
                 self.release_commits(cluster);
                 true
             }

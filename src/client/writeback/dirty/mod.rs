@@ -559,11 +559,6 @@ impl DirtyFiles {
         }
     }
 
-    /// Whether the file was written after the last local attribute change.
-    pub(crate) fn sets_times(&self, ino: InodeId) -> bool {
-        self.files.get(&ino).is_some_and(|dirty| dirty.written_at.is_some())
-    }
-
     /// Called after a local attribute change. That change already includes the effect of the
     /// buffered writes on mode and timestamps, so the commit must not apply the effect again.
     pub(crate) fn on_attributes_set(&mut self, ino: InodeId) {

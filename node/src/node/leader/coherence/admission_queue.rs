@@ -15,12 +15,15 @@
 //! Once a queue is half full, the limit drops to four per client, which leaves room for every
 //! client.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{InodeId, Name, RequestNumber, SessionId};
+use dfs_proto::types::{Delegation, InodeId, Name, RequestNumber, SessionId};
+use dfs_proto::wire::internal::pipelining::Dependency;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Op, Query};
 
@@ -44,6 +47,8 @@ pub struct PendingOp {
     pub reply_to: ReplyTo,
     /// The command to propose. `None` once the operation is in the log.
     pub command: Option<Command>,
+    /// Is put back into the command when that is proposed.
+    pub dependency: Option<Dependency>,
     /// Length of the command in bytes; 0 once the operation is in the log.
     length: usize,
     names: Vec<EntryKey>,
@@ -68,6 +73,14 @@ impl PendingOp {
             _ => None,
         }
     }
+
+    /// Whether it has had to wait for a recall of the directory, or of one of its entries.
+    pub fn has_recalled(&self, directory: InodeId) -> bool {
+        self.invalidated.iter().any(|(_, item)| {
+            let (Recall::Inode { ino, .. } | Recall::Name { directory: ino, .. }) = *item;
+            ino == directory
+        })
+    }
 }
 
 /// A query that waits for other sessions to commit their writes: either a `Sync`, or a query about
@@ -91,9 +104,9 @@ pub struct AdmissionQueue {
     bytes: usize,
     /// A FIFO queue of operations per directory entry.
     names: BTreeMap<EntryKey, VecDeque<OpId>>,
-    /// For each inode: the sessions of pending operations that change it, one entry for each
-    /// operation.
-    changing: BTreeMap<InodeId, Vec<SessionId>>,
+    /// For each inode, the pending operations that change it: the session of each, and what it lets
+    /// other sessions keep.
+    changing: BTreeMap<InodeId, Vec<(SessionId, Delegation)>>,
     /// Pending write delegation requests. Conflicting operations of other sessions wait for the
     /// outcome.
     acquiring: BTreeMap<InodeId, OpId>,
@@ -162,13 +175,14 @@ impl AdmissionQueue {
         command: Command,
         length: usize,
         names: Vec<EntryKey>,
-    ) {
+    ) -> &mut PendingOp {
         for name in &names {
             self.names.entry(name.clone()).or_default().push_back(id);
         }
         let op = PendingOp {
             reply_to,
             command: Some(command),
+            dependency: None,
             length,
             names,
             lock_set: None,
@@ -176,9 +190,11 @@ impl AdmissionQueue {
             awaited: None,
             was_delayed: false,
         };
-        let old = self.ops.insert(id, op);
-        assert!(old.is_none(), "the operation was already queued");
         self.bytes += length;
+        let Entry::Vacant(entry) = self.ops.entry(id) else {
+            panic!("the operation was already queued")
+        };
+        entry.insert(op)
     }
 
     /// Takes the command of an operation that is being proposed.
@@ -210,7 +226,7 @@ impl AdmissionQueue {
     /// before. Returns whether it is blocked.
     pub fn waits_for_hold(&mut self, now: Time, id: OpId, lock_set: &LockSet) -> bool {
         let Some(op) = self.ops.get_mut(&id).filter(|op| !op.was_delayed) else { return false };
-        op.was_delayed = self.holds.delay(now, id, lock_set);
+        op.was_delayed = self.holds.delay(now, id, &lock_set.acquires);
         op.was_delayed
     }
 
@@ -228,8 +244,8 @@ impl AdmissionQueue {
             self.make_ready(self.claim_requests(ino));
         }
 
-        for (ino, _) in &lock_set.changes {
-            self.changing.entry(*ino).or_default().push(id.session);
+        for &(ino, kept) in &lock_set.changes {
+            self.changing.entry(ino).or_default().push((id.session, kept));
         }
         self.acquiring.extend(lock_set.acquires.iter().map(|ino| (*ino, id)));
         if let Some(op) = self.ops.get_mut(&id) {
@@ -289,12 +305,12 @@ impl AdmissionQueue {
 
     /// Removes the lock set's inodes from `changing`.
     fn end_changes(&mut self, session: SessionId, lock_set: Option<&LockSet>) {
-        for (ino, _) in lock_set.into_iter().flat_map(|lock_set| &lock_set.changes) {
-            let Some(sessions) = self.changing.get_mut(ino) else { continue };
-            if let Some(index) = sessions.iter().position(|other| *other == session) {
-                sessions.swap_remove(index);
+        for (ino, kept) in lock_set.into_iter().flat_map(|lock_set| &lock_set.changes) {
+            let Some(changes) = self.changing.get_mut(ino) else { continue };
+            if let Some(index) = changes.iter().position(|other| *other == (session, *kept)) {
+                changes.swap_remove(index);
             }
-            if sessions.is_empty() {
+            if changes.is_empty() {
                 self.changing.remove(ino);
             }
         }
@@ -307,9 +323,13 @@ impl AdmissionQueue {
 
     /// Whether a pending operation of another session changes the inode.
     pub fn is_changed_by_other(&self, session: SessionId, ino: InodeId) -> bool {
-        self.changing
-            .get(&ino)
-            .is_some_and(|sessions| sessions.iter().any(|other| *other != session))
+        self.changing.get(&ino).into_iter().flatten().any(|(other, _)| *other != session)
+    }
+
+    /// Whether a pending operation changes more of the directory than its entries.
+    pub fn is_changing_itself(&self, directory: InodeId) -> bool {
+        let mut changes = self.changing.get(&directory).into_iter().flatten();
+        changes.any(|(_, kept)| !kept.contains(SEARCH_DELEGATION))
     }
 
     /// Whether a pending operation sets the directory's default ACL.
@@ -325,7 +345,8 @@ impl AdmissionQueue {
 
     /// The operations that change the inode, and the others of their sessions.
     fn changes_to(&self, ino: InodeId) -> impl Iterator<Item = (OpId, &LockSet)> {
-        let sessions = BTreeSet::from_iter(self.changing.get(&ino).into_iter().flatten());
+        let changes = self.changing.get(&ino).into_iter().flatten();
+        let sessions = BTreeSet::from_iter(changes.map(|(session, _)| session));
         let ops = sessions.into_iter().flat_map(|session| self.ops.range(OpId::all_of(*session)));
         ops.filter_map(|(id, op)| Some((*id, op.lock_set.as_ref()?)))
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
+use dfs_proto::internal::SharingBug;
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
@@ -13,12 +14,13 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::batch::Change;
+use dfs_proto::wire::internal::search::{SEARCH_DELEGATION, SEARCH_SINCE};
 use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
 use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
 use super::admission_queue::AdmissionQueue;
-use super::contention::Candidate;
+use super::busy_directories::BusyDirectories;
 use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::{LEASE_EXPIRES_AFTER, Leases};
@@ -51,6 +53,7 @@ pub struct Caching {
     pub leases: Leases,
     pub delegations: DelegationTable,
     pub(crate) covered_files: CoveredFiles,
+    pub(crate) busy: BusyDirectories,
     pub queue: AdmissionQueue,
     pub(crate) paths: PathsInUse,
     pub(crate) reaping: Reaping,
@@ -74,6 +77,7 @@ impl Caching {
             leases: Leases::new(io.now - too_early, others_led_until(io, metadata) - too_early),
             delegations: DelegationTable::new(table_max(&metadata.namespace)),
             covered_files: CoveredFiles::default(),
+            busy: BusyDirectories::default(),
             queue: AdmissionQueue::default(),
             paths: PathsInUse::default(),
             reaping: Reaping::default(),
@@ -119,8 +123,9 @@ impl Caching {
     ) -> Vec<(SessionId, Recall)> {
         let Some(op) = self.queue.op(id) else { return Vec::new() };
         let Some(lock_set) = &op.lock_set else { return Vec::new() };
-        let Caching { delegations, covered_files, .. } = self;
-        let mut recalls = lock_set.conflicts(id.session, &op.invalidated, delegations, namespace);
+        let Caching { delegations, covered_files, busy, .. } = self;
+        let mut recalls =
+            lock_set.conflicts(id.session, &op.invalidated, delegations, busy, namespace);
         if !io.has_injected_bug(InjectedBug::StalePageServed) {
             covered_files
                 .discard_changed_pages(namespace, lock_set.changes.iter().map(|(ino, _)| *ino));
@@ -129,17 +134,24 @@ impl Caching {
             let (by, done) = (id.session, &op.invalidated);
             recalls.extend(covered_files.conflicts(by, lock_set, done, delegations, namespace));
         }
-        if io.has_injected_bug(InjectedBug::DataHoldersForgotten) {
+        let forgotten = match (io.sharing_bug, lock_set.acquires.is_empty()) {
+            (Some(SharingBug::SearchOutlivesChmod), true)
+            | (Some(SharingBug::SearchOutlivesAcquire), false) => Some(SEARCH_DELEGATION),
+            _ => io.has_injected_bug(InjectedBug::DataHoldersForgotten).then_some(DATA_DELEGATION),
+        };
+        if let Some(forgotten) = forgotten {
             recalls.retain(|(session, item)| {
                 !matches!(item, Recall::Inode { ino, .. }
-                    if delegations.held(*session, *ino) == DATA_DELEGATION)
+                    if delegations.held(*session, *ino) == forgotten)
             });
         }
         for (session, item) in &mut recalls {
-            if let Recall::Inode { keep, .. } = item
-                && io.session_level(*session) < DATA_DELEGATION_SINCE
-            {
+            let Recall::Inode { keep, .. } = item else { continue };
+            if io.session_level(*session) < DATA_DELEGATION_SINCE {
                 *keep = keep.without(DATA_DELEGATION);
+            }
+            if !knows_search(io, namespace, *session) {
+                *keep = keep.without(SEARCH_DELEGATION);
             }
         }
         recalls
@@ -206,20 +218,22 @@ impl Caching {
         true
     }
 
-    /// Called when the session gets a directory's attributes. If writers take turns there, recalls
-    /// them from the last one, so that this session's change need not wait for that.
-    pub fn pass_turn(&mut self, io: &mut Io, session: SessionId, ino: InodeId) {
-        let recalls = &mut self.queue.recalls;
-        let item = Recall::Inode { ino, keep: Delegation::NONE };
-        if let Some(last) = recalls.contention.last_turn(session, ino)
-            && last != session
-            && self.delegations.held(last, ino) == Delegation::READ
-            && !recalls.contains(last, &item)
-        {
-            // No read has this number, so nothing waits for the recall.
-            let nobody = Waiter::Read(recalls.next_number());
-            recalls.request(io.now, nobody, vec![(last, item)]);
-            self.send_recalls(io);
+    /// Recalls the search delegations on the directories that are no longer busy, so that their
+    /// times are exact again.
+    fn recall_search(&mut self, now: Time) {
+        let keep = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
+        let keep = keep.with(Delegation::WRITE);
+        let mut items = Vec::new();
+        for ino in self.busy.take_quiet(now) {
+            let holders = self.delegations.sessions_with(ino);
+            let searchers = holders.filter(|(_, held)| held.rights.contains(SEARCH_DELEGATION));
+            items.extend(searchers.map(|(session, _)| (session, Recall::Inode { ino, keep })));
+        }
+
+        if !items.is_empty() {
+            // No read has this number, so nothing waits for these recalls.
+            let nobody = Waiter::Read(self.queue.recalls.next_number());
+            self.queue.recalls.request(now, nobody, items);
         }
     }
 
@@ -319,6 +333,9 @@ impl Caching {
         let now = io.now;
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.contention.expire(now);
+        if io.sharing_bug != Some(SharingBug::SearchNeverEnds) {
+            self.recall_search(now);
+        }
         self.queue.holds.expire(now);
         self.covered_files.expire_pages(now);
         self.paths.expire(now);
@@ -443,13 +460,15 @@ impl Caching {
         for item in &recall.items {
             let (ino, rights) = match item {
                 Recall::Inode { ino, keep } => {
+                    let is_for_reader = has_reader && !keep.contains(Delegation::WRITE);
                     if !keep.contains(Delegation::READ) {
                         let delegations = &mut self.delegations;
                         self.covered_files.on_recalled(namespace, delegations, session, *ino);
-                    } else if has_reader && namespace.is_directory(*ino) {
+                    } else if is_for_reader && namespace.is_directory(*ino) {
                         self.queue.holds.on_writer_recalled(now, *ino, recall.stalled_for(now));
                     }
                     let all = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
+                    let all = all.with(SEARCH_DELEGATION);
                     // A read delegation includes the data.
                     let keeps_data = keep.contains(Delegation::READ);
                     let all = if keeps_data { all } else { all.with(DATA_DELEGATION) };
@@ -551,6 +570,11 @@ fn table_bytes(namespace: &Namespace) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
+/// Older nodes would reject a search delegation that the session returns to them.
+fn knows_search(io: &Io, namespace: &Namespace, session: SessionId) -> bool {
+    io.session_level(session).min(namespace.level()) >= SEARCH_SINCE
+}
+
 /// Whether the item recalls the session's write delegation, which only a log entry can end.
 fn recalls_write_delegation(namespace: &Namespace, session: SessionId, item: &Recall) -> bool {
     matches!(item, Recall::Inode { ino, keep }
@@ -576,14 +600,15 @@ impl Caching {
     }
 
     /// Tries to grant a read delegation. Grants nothing if the inode is about to change or be
-    /// freed, is [contended](super::contention), is write-delegated to another session, or is being
-    /// recalled from this session. Contention does not affect the holder of the write delegation.
+    /// freed, is a [contended](super::contention) file, is write-delegated to another session, or is
+    /// being recalled from this session. The entries of a [busy](super::busy_directories) directory
+    /// are not delegated. Contention does not affect the holder of the write delegation.
     fn grant(
         &mut self,
         namespace: &Namespace,
         session: SessionId,
         ino: InodeId,
-        rights: Delegation,
+        mut rights: Delegation,
     ) -> Option<Grant> {
         let recalls = &self.queue.recalls;
         let accepts_grants = !self.queue.is_changing(ino)
@@ -592,15 +617,47 @@ impl Caching {
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
                 None if self.reaping.denies_delegation(namespace, ino) => false,
-                None if !recalls.contention.is_contended(ino) => true,
-                None => {
-                    // A holder of entries would keep them, and have them recalled one by one.
-                    rights.with(self.delegations.held(session, ino)) == Delegation::READ
-                        && recalls.contention.last_turn(session, ino).is_some()
+                None if self.busy.is_busy(ino) => {
+                    rights = rights.without(Delegation::NAMES.with(Delegation::FILES));
+                    true
                 }
+                None => !recalls.contention.is_contended(ino) || namespace.is_directory(ino),
             };
         (accepts_grants && self.delegations.grant(session, ino, rights))
             .then_some(Grant { ino, rights })
+    }
+
+    /// Like [`Self::grant`], for a reply that contains the inode's attributes. On a busy directory,
+    /// also grants the search delegation, even while its entries are being changed.
+    ///
+    /// The read delegation is still granted if no change is pending, although the next one must
+    /// recall it. Otherwise a session that arrives after the last change would see inexact times.
+    fn grant_with_attributes(
+        &mut self,
+        io: &Io,
+        namespace: &Namespace,
+        session: SessionId,
+        ino: InodeId,
+        rights: Delegation,
+    ) -> Option<Grant> {
+        // The permissions of `.snap` follow those of another inode.
+        let may_search = self.busy.is_busy(ino)
+            && knows_search(io, namespace, session)
+            && namespace.writer(ino).is_none()
+            && !namespace.is_snap_dir(ino)
+            && !self.queue.is_changing_itself(ino)
+            && !self.queue.recalls.is_recalled(session, ino, SEARCH_DELEGATION)
+            && !self.reaping.denies_delegation(namespace, ino);
+        if !may_search || !self.delegations.grant(session, ino, SEARCH_DELEGATION) {
+            return self.grant(namespace, session, ino, rights);
+        }
+
+        let exact = match io.sharing_bug {
+            Some(SharingBug::NewcomersOnlySearch) => None,
+            _ => self.grant(namespace, session, ino, rights),
+        };
+        let rights = exact.map_or(Delegation::NONE, |grant| grant.rights);
+        Some(Grant { ino, rights: rights.with(SEARCH_DELEGATION) })
     }
 
     /// Answers `Query::Files`. A session with a pending recall gets nothing, because its
@@ -688,15 +745,16 @@ impl Caching {
             }
             _ => {}
         }
-        let grant = |(ino, rights)| {
-            let is_directory = namespace.is_directory(ino);
-            let is_held = is_directory && self.delegations.held(session, ino).contains(rights);
-            let is_changing = self.queue.is_changing(ino);
-            let candidate = Candidate { session, ino, is_directory, is_held, is_changing };
-            if self.queue.recalls.contention.on_query(candidate) {
-                self.queue.holds.on_earned(io.now, session, ino);
+        let grant = |(ino, rights): (InodeId, Delegation)| {
+            self.busy.on_query(session, ino);
+            if self.queue.recalls.contention.is_contended(ino) && !namespace.is_directory(ino) {
+                let is_changing = self.queue.is_changing(ino);
+                self.queue.recalls.contention.on_query(session, ino, is_changing);
             }
-            self.grant(namespace, session, ino, rights)
+            match rights.contains(Delegation::READ) {
+                true => self.grant_with_attributes(io, namespace, session, ino, rights),
+                false => self.grant(namespace, session, ino, rights),
+            }
         };
         let mut grants: Vec<Grant> = candidates.into_iter().filter_map(grant).collect();
         if let Query::Open { ino, .. } = query {
@@ -748,8 +806,9 @@ impl Caching {
         // The session may keep caching the directory: it knows how its own operation changed the
         // entries, and the reply contains the attributes.
         for directory in lock_set::directories(op) {
-            let held = self.delegations.held(session, directory).without(Delegation::FILES);
-            grants.extend(self.grant(namespace, session, directory, held));
+            let held = self.delegations.held(session, directory);
+            let held = held.without(Delegation::FILES.with(SEARCH_DELEGATION));
+            grants.extend(self.grant_with_attributes(io, namespace, session, directory, held));
         }
         let replied_ino = match replied {
             OpReply::Entry { attributes, .. }
@@ -765,7 +824,8 @@ impl Caching {
             }
             _ => Delegation::READ,
         };
-        grants.extend(replied_ino.and_then(|ino| self.grant(namespace, session, ino, rights)));
+        let grant = |ino| self.grant_with_attributes(io, namespace, session, ino, rights);
+        grants.extend(replied_ino.and_then(grant));
         grants
     }
 }

@@ -9,11 +9,13 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
+use super::busy_directories::BusyDirectories;
 use super::delegations::{DelegationTable, Held};
 use crate::namespace::Namespace;
 
@@ -25,7 +27,7 @@ pub type EntryKey = (InodeId, Name);
 pub struct LockSet {
     /// Inodes that the operation changes, and the delegations that other sessions may keep on each.
     /// `Delegation::NAMES` lets them keep a directory's cached entries, but not its attributes.
-    /// `DATA_DELEGATION` does the same for a file's data.
+    /// `DATA_DELEGATION` does the same for a file's data, and `SEARCH_DELEGATION` for permissions.
     pub changes: Vec<(InodeId, Delegation)>,
     /// Inodes whose current state the operation reads.
     pub reads: Vec<InodeId>,
@@ -179,6 +181,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::AdjustCredit(_)
         | Op::Batch(_)
         | Op::XattrBatch(_) => {}
+        Op::Pipelined(_) => unreachable!("it was unwrapped when it arrived"),
     }
     if let Some(ino) = op.updates_snap_dir_of().and_then(|ino| child(&ino, &Name::snapshots())) {
         lock_set.change(ino, Delegation::NAMES);
@@ -199,7 +202,7 @@ impl LockSet {
     fn change_entries(&mut self, op: &Op) {
         self.names = names(op);
         for (directory, _) in self.names.clone() {
-            self.change(directory, Delegation::NAMES);
+            self.change(directory, Delegation::NAMES.with(SEARCH_DELEGATION));
         }
     }
 
@@ -211,6 +214,7 @@ impl LockSet {
         session: SessionId,
         invalidated: &BTreeSet<(SessionId, Recall)>,
         delegations: &DelegationTable,
+        busy: &BusyDirectories,
         namespace: &Namespace,
     ) -> Vec<(SessionId, Recall)> {
         let other_writer = |ino: InodeId| namespace.writer(ino).filter(|&writer| writer != session);
@@ -220,10 +224,15 @@ impl LockSet {
             recalls.extend(
                 writer.map(|writer| (writer, Recall::Inode { ino, keep: Delegation::NONE })),
             );
-            for (other, held) in delegations
+            let is_busy = busy.is_busy(ino);
+            for (other, mut held) in delegations
                 .sessions_with(ino)
                 .filter(|&(other, _)| other != session && Some(other) != writer)
             {
+                // More changes will follow, so one recall is cheaper than one for each entry.
+                if is_busy {
+                    held.name_recalls = limits::NAME_RECALLS_MAX;
+                }
                 self.add_conflicts_of(other, held, ino, retained, invalidated, &mut recalls);
             }
         }
@@ -242,6 +251,11 @@ impl LockSet {
         invalidated: &BTreeSet<(SessionId, Recall)>,
         recalls: &mut Vec<(SessionId, Recall)>,
     ) {
+        let search = Delegation(retained.0 & SEARCH_DELEGATION.0);
+        if search.contains(held.rights) {
+            return;
+        }
+
         let names: Vec<(SessionId, Recall)> = self
             .names
             .iter()
@@ -265,12 +279,13 @@ impl LockSet {
             } else {
                 // The session has invalidated many entries in this directory since its last lookup
                 // there, so recall the whole directory.
-                recalls.push((other, Recall::Inode { ino, keep: files }));
+                recalls.push((other, Recall::Inode { ino, keep: files.with(search) }));
             }
-        } else if keeps_entries && held.rights.contains(Delegation::READ) {
+        } else if keeps_entries && held.rights.intersects(Delegation::READ.with(SEARCH_DELEGATION))
+        {
             recalls.push((other, Recall::Inode { ino, keep: Delegation::NAMES.with(files) }));
         } else if !keeps_entries {
-            let keep = files.with(Delegation(retained.0 & DATA_DELEGATION.0));
+            let keep = files.with(search).with(Delegation(retained.0 & DATA_DELEGATION.0));
             if !keep.contains(held.rights) {
                 recalls.push((other, Recall::Inode { ino, keep }));
             }

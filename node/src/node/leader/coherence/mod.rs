@@ -2,6 +2,7 @@
 //! which conflicting operations wait. [`caching::Caching`] ties these together.
 
 pub(crate) mod admission_queue;
+mod busy_directories;
 pub(crate) mod caching;
 pub(crate) mod contention;
 pub(crate) mod covered_files;

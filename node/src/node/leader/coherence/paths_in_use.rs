@@ -26,6 +26,7 @@ use dfs_proto::level::Needs;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, FileKind, InodeId, ROOT, SessionId};
 use dfs_proto::wire::batch::Change;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
 use super::delegations::DelegationTable;
@@ -47,6 +48,8 @@ const VISITOR_CHANGES: u32 = 100;
 /// A sweep has taken this many directories from other users, with gaps of less than `SWEEP_GAP`.
 const SWEEP_DIRECTORIES: usize = 4;
 const SWEEP_GAP: Duration = Duration::from_secs(2);
+/// The delegations under which a session passes through a directory unseen.
+const PERMISSIONS: Delegation = Delegation(Delegation::READ.0 | SEARCH_DELEGATION.0);
 
 #[derive(Clone, Copy, Debug)]
 struct User {
@@ -135,7 +138,7 @@ impl PathsInUse {
 
         let is_current = |user: &User| {
             user.missed_change.is_none_or(|change| now.since(change) < UNUSED_AFTER)
-                || delegations.held(user.session, directory).contains(Delegation::READ)
+                || delegations.held(user.session, directory).intersects(PERMISSIONS)
         };
         let sweep = self.sweeps.get(&session).filter(|it| it.taken.len() == SWEEP_DIRECTORIES);
         let depth_in_sweep = |user: &User| {

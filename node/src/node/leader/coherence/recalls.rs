@@ -225,18 +225,14 @@ impl Recalls {
     /// Counts each inode that one change recalls, once.
     fn count_contention(&mut self, now: Time, items: &BTreeMap<SessionId, BTreeSet<Recall>>) {
         let mut is_costly: BTreeMap<InodeId, bool> = BTreeMap::new();
-        for (&holder, items) in items {
-            for item in items {
-                let (ino, counts) = match *item {
-                    // A downgrade for a reader is cheap: the session keeps its cache, and writes
-                    // through until it regains the write delegation.
-                    Recall::Inode { ino, keep } => (ino, !keep.contains(Delegation::READ)),
-                    Recall::Name { directory, .. } => {
-                        (directory, self.contention.counts_entry_recall(now, holder, directory))
-                    }
-                };
-                *is_costly.entry(ino).or_default() |= counts;
-            }
+        for item in items.values().flatten() {
+            let (ino, counts) = match *item {
+                // A downgrade for a reader is cheap: the session keeps its cache, and writes
+                // through until it regains the write delegation.
+                Recall::Inode { ino, keep } => (ino, !keep.contains(Delegation::READ)),
+                Recall::Name { directory, .. } => (directory, false),
+            };
+            *is_costly.entry(ino).or_default() |= counts;
         }
         for (ino, is_costly) in is_costly {
             self.contention.on_conflict(now, ino);
@@ -534,23 +530,6 @@ mod tests {
         recalls.finish(entry_recalls[0]);
         assert!(!recalls.is_recalled(HOLDER, FILE, Delegation::READ));
         assert!(!recalls.is_recalled(HOLDER, ROOT, Delegation::NAMES));
-    }
-
-    #[test]
-    fn entry_recalls_are_contention_only_between_writers() {
-        for (holder_writes, is_contended) in [(false, false), (true, true)] {
-            let mut recalls = Recalls::default();
-            for _ in 0..=limits::CONTENDED_RECALLS {
-                let name = Recall::Name { directory: ROOT, name: Name::new("x").unwrap() };
-                let numbers = recalls.request(NOW, READER, vec![(HOLDER, name)]);
-                recalls.finish(numbers[0]);
-                recalls.contention.on_entries_changed(OTHER, ROOT);
-                if holder_writes {
-                    recalls.contention.on_entries_changed(HOLDER, ROOT);
-                }
-            }
-            assert_eq!(recalls.contention.is_contended(ROOT), is_contended);
-        }
     }
 
     #[test]

@@ -1,0 +1,162 @@
+//! Finds the directories whose entries keep changing while several sessions use them.
+//!
+//! A change is *shared* if another session has used the directory since the previous change, or had
+//! to be recalled for it. After a few of those the directory is *busy*, until there has been none
+//! for [`limits::CONTENDED_TIME`]. Sessions then get a
+//! [search delegation](dfs_proto::wire::internal::search) on it, and none on its entries.
+//!
+//! The leader does not see a session that only searches. So the state ends even if one writer goes
+//! on, which then gets its caches back unless the others return.
+//!
+//! The table is not replicated. Sessions drop their search delegations when the leader changes.
+
+use std::collections::BTreeMap;
+
+use dfs_proto::limits;
+use dfs_proto::time::Time;
+use dfs_proto::types::{InodeId, SessionId};
+
+/// Sessions alternate in a directory until one has made this many further changes in a row.
+const UNDISTURBED_CHANGES: u8 = 4;
+/// Further directories do not become busy.
+const CHANGED_DIRECTORIES_MAX: usize = 1 << 14;
+
+#[derive(Debug)]
+struct Directory {
+    shared_changes: u32,
+    /// When the last shared change was applied, or else the first change.
+    changed: Time,
+    last_writer: SessionId,
+    /// Whether another session has asked about it since the last change.
+    has_reader: bool,
+    /// How many more changes the last writer must make before the sessions no longer alternate.
+    alternation: u8,
+}
+
+impl Directory {
+    fn is_busy(&self) -> bool {
+        self.shared_changes >= limits::CONTENDED_RECALLS
+    }
+}
+
+/// The directories whose entries the leader has changed recently.
+#[derive(Debug, Default)]
+pub struct BusyDirectories(BTreeMap<InodeId, Directory>);
+
+impl BusyDirectories {
+    pub fn is_busy(&self, directory: InodeId) -> bool {
+        self.0.get(&directory).is_some_and(Directory::is_busy)
+    }
+
+    /// Whether sessions take turns changing the directory. One that got the write delegation would
+    /// list thousands of entries, only to lose it immediately.
+    pub fn has_alternating_writers(&self, directory: InodeId) -> bool {
+        self.0.get(&directory).is_some_and(|it| it.alternation > 0)
+    }
+
+    pub fn on_query(&mut self, session: SessionId, directory: InodeId) {
+        self.0.entry(directory).and_modify(|it| it.has_reader |= it.last_writer != session);
+    }
+
+    /// Called when an operation of the session has changed entries in the directory.
+    pub fn on_entries_changed(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        ino: InodeId,
+        was_recalled: bool,
+    ) {
+        if self.0.len() >= CHANGED_DIRECTORIES_MAX && !self.0.contains_key(&ino) {
+            return;
+        }
+        let directory = self.0.entry(ino).or_insert(Directory {
+            shared_changes: 0,
+            changed: now,
+            last_writer: session,
+            has_reader: false,
+            alternation: 0,
+        });
+
+        let had_reader = std::mem::take(&mut directory.has_reader);
+        let is_new_writer = std::mem::replace(&mut directory.last_writer, session) != session;
+        if was_recalled || had_reader || is_new_writer {
+            directory.shared_changes = directory.shared_changes.saturating_add(1);
+            directory.changed = now;
+        }
+        directory.alternation = match directory.is_busy() && is_new_writer {
+            true => UNDISTURBED_CHANGES,
+            false => directory.alternation.saturating_sub(1),
+        };
+    }
+
+    /// Forgets the directories without recent shared changes. Returns those that were busy.
+    pub fn take_quiet(&mut self, now: Time) -> Vec<InodeId> {
+        let quiet = self.0.extract_if(.., |_, it| now.since(it.changed) >= limits::CONTENDED_TIME);
+        quiet.filter(|(_, directory)| directory.is_busy()).map(|(ino, _)| ino).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: SessionId = SessionId(1);
+    const B: SessionId = SessionId(2);
+    const INO: InodeId = InodeId(7);
+    const NOW: Time = Time(1_000_000_000);
+
+    fn make_busy(directories: &mut BusyDirectories, ino: InodeId) -> bool {
+        (0..limits::CONTENDED_RECALLS)
+            .for_each(|_| directories.on_entries_changed(NOW, A, ino, true));
+        directories.is_busy(ino)
+    }
+
+    #[test]
+    fn only_other_sessions_make_a_directory_busy() {
+        for (reader, is_busy) in [(A, false), (B, true)] {
+            let mut directories = BusyDirectories::default();
+            for _ in 0..=limits::CONTENDED_RECALLS {
+                directories.on_query(reader, INO);
+                directories.on_entries_changed(NOW, A, INO, false);
+            }
+            assert_eq!(directories.is_busy(INO), is_busy);
+        }
+    }
+
+    #[test]
+    fn lone_writer_does_not_keep_a_directory_busy() {
+        let mut directories = BusyDirectories::default();
+        assert!(make_busy(&mut directories, INO));
+
+        let half = limits::CONTENDED_TIME / 2;
+        directories.on_entries_changed(NOW + half, A, INO, false);
+        assert_eq!(directories.take_quiet(NOW + half), []);
+        assert_eq!(directories.take_quiet(NOW + limits::CONTENDED_TIME), [INO]);
+        assert!(!directories.is_busy(INO));
+    }
+
+    #[test]
+    fn alternation_ends_with_undisturbed_changes() {
+        let mut directories = BusyDirectories::default();
+        make_busy(&mut directories, INO);
+        assert!(!directories.has_alternating_writers(INO));
+
+        directories.on_entries_changed(NOW, B, INO, false);
+        for _ in 0..UNDISTURBED_CHANGES {
+            assert!(directories.has_alternating_writers(INO));
+            directories.on_entries_changed(NOW, B, INO, false);
+        }
+        assert!(!directories.has_alternating_writers(INO));
+    }
+
+    #[test]
+    fn table_is_bounded() {
+        let mut directories = BusyDirectories::default();
+        let excess = CHANGED_DIRECTORIES_MAX as u64;
+        assert!((0..excess).all(|ino| make_busy(&mut directories, InodeId(ino))));
+        assert!(!make_busy(&mut directories, InodeId(excess)));
+
+        let quiet = directories.take_quiet(NOW + limits::CONTENDED_TIME);
+        assert_eq!(quiet.len(), CHANGED_DIRECTORIES_MAX);
+    }
+}
