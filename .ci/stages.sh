@@ -87,6 +87,7 @@ stage_upgrade() {
     if old=$(tests/build_release.sh "$(awk 'END { print $3 }' tests/releases.txt)"); then
         check tests/rolling_upgrade.sh "$old" target/debug
         check tests/replace_old_mount.sh "$old" target/debug
+        check env "DFS_OLD_BIN=$old" tests/run --test real --run-ignored only beside_old_mount
     elif (($? == 77)); then
         echo "skipped the rolling upgrade and the mount replacement" >&2
     else
@@ -144,6 +145,7 @@ stage_soak() {
 stage_engines() {
     build_programs
     check tests/real_programs.sh
+    check tests/snakemake/run
     examples/deploy/package/build-wheel --dev
     check tests/python/frameworks.sh
 }

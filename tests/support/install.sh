@@ -36,7 +36,7 @@ install_test_packages() {
         bsdtar:libarchive-tools busybox:busybox bzip2:bzip2 xz:xz-utils zstd:zstd
         cc:build-essential make:make diff:diffutils fusermount3:fuse3 getfattr:attr git:git
         ip:iproute2 nft:nftables pgrep:procps python3:python3 setpriv:util-linux sqlite3:sqlite3
-        tar:tar rsync:rsync cmake:cmake /usr/share/doc/python3-venv:python3-venv
+        tar:tar rsync:rsync cmake:cmake /usr/share/doc/python3-venv:python3-venv prove:perl
     )
     # Under systemd, installing a server also starts it, which should be the user's decision.
     if [[ ! -d /run/systemd/system || ${DFS_TESTS_REQUIRE_ALL-} == 1 ]]; then

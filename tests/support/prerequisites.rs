@@ -52,9 +52,12 @@ pub enum Prerequisite {
     Fusermount,
     Git,
     Ip,
+    Make,
     Nft,
     /// Always optional, because its package is too large to install for one test.
     Npm,
+    /// With its standard modules.
+    Perl,
     Procps,
     Promtool,
     Python,
@@ -107,8 +110,11 @@ impl Prerequisite {
             Self::Fusermount => package("fuse3", "fusermount3"),
             Self::Git => package("git", "git"),
             Self::Ip => package("iproute2", "ip"),
+            Self::Make => package("make", "make"),
             Self::Nft => package("nftables", "/usr/sbin/nft"),
             Self::Npm => feature("npm", is_installed("npm")),
+            // The essential package perl-base has `perl`, but few modules.
+            Self::Perl => package("perl", "prove"),
             Self::Procps => package("procps", "pgrep"),
             Self::Promtool => package("prometheus", "promtool"),
             Self::Python => package("python3", "python3"),

@@ -1,6 +1,7 @@
 //! The FUSE daemon: lifecycle, options, caching and coherence between mounts.
 
 mod access_times;
+mod busy_directories;
 mod bystanders;
 mod caches;
 mod daemon;
