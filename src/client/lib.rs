@@ -162,7 +162,7 @@ pub mod internal {
         }
         let (cache, bug) = (&mut core.cluster.cache, environment.injected_bug);
         cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
-        cache.delegations.search.keeps_names = bug == Some(SharingBug::SearchedNameKept);
+        cache.delegations.kept_names.ignores_recalls = bug == Some(SharingBug::SearchedNameKept);
         core.cluster.io.environment = environment;
     }
 }

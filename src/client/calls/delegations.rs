@@ -39,6 +39,9 @@ impl Calls {
         let Some((directory, missing)) = self.missing_delegations(cluster, op) else {
             return false;
         };
+        if waits_for_account(cluster, op, &missing, loses_directory) {
+            return false;
+        }
         let is_repeated = cluster.policy.speculation.on_change(cluster.io.now);
         if !is_repeated && !loses_directory || !cluster.policy.speculation.calls.insert(id) {
             return false;
@@ -92,14 +95,7 @@ impl Calls {
         missing.dedup();
         missing.retain(|ino| !may_change(cluster, *ino));
         let directory = parent_of(*missing.last()?).unwrap_or(first);
-        // A single rename in a directory does not pay for listing it, and for the next recall.
-        let is_worth_requesting = |ino| {
-            !matches!(op, Op::Rename { .. })
-                || op.footprint().directories().all(|parent| parent != ino)
-                || cluster.policy.accounts.is_worth_requesting(cluster.now(), ino)
-        };
-        let may_request =
-            |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino)) && is_worth_requesting(ino);
+        let may_request = |&ino: &InodeId| cluster.may_acquire(ino, parent_of(ino));
         missing.iter().all(may_request).then_some((directory, missing))
     }
 
@@ -287,4 +283,27 @@ impl Calls {
         cluster.update_write_state(ino, |state| state.is_requested = false);
         cluster.policy.directories.end(ino)
     }
+}
+
+/// Whether this is a rename whose `missing` directories have yet to be paid for, as for a create.
+/// Otherwise publishing one file would take its directory from the sessions that use it next.
+///
+/// A directory that no other session has recalled is exempt if the rename needs more anyway. Renames
+/// of existing files are usually part of a traversal, which its first request lets the session
+/// predict.
+fn waits_for_account(
+    cluster: &Cluster,
+    op: &Op,
+    missing: &[InodeId],
+    loses_directory: bool,
+) -> bool {
+    let &Op::Rename { from_parent, to_parent, .. } = op else { return false };
+    let is_parent = |ino: &InodeId| [from_parent, to_parent].contains(ino);
+    let needs_more = loses_directory || !missing.iter().all(is_parent);
+
+    let accounts = &cluster.policy.accounts;
+    missing.iter().filter(|ino| is_parent(ino)).any(|&directory| {
+        let is_exempt = needs_more && !accounts.is_shared(directory);
+        !is_exempt && !accounts.is_worth_requesting(cluster.now(), directory)
+    })
 }

@@ -5,9 +5,12 @@
 //! NFSv4 has for a file that a client is changing, and a link count of 1, as on btrfs. With the
 //! last known values instead, Python's imports, `make` and Perl's `File::Find` would miss entries.
 //!
-//! Programs such as `tar` compare the times before and after they read a directory. So the first
-//! request after an open goes to the leader, which grants a read delegation unless a change is
-//! pending.
+//! The leader grants a read delegation with any query, unless a change is pending. So the session
+//! asks again in two cases:
+//!
+//! - The directory was opened. Programs such as `tar` compare its times before and after they read.
+//! - The session only reads, and has not asked for a while. Snakemake fails a job whose input seems
+//!   newer than its output. Writers do not ask, because the others would have to recall them.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -22,6 +25,10 @@ use dfs_proto::wire::namespace::Query;
 use super::Cluster;
 use crate::metadata::dentries::Entry;
 
+/// A reader asks again after this time, or after so many round trips if that is longer.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+const REFRESH_ROUND_TRIPS: u32 = 50;
+
 impl Cluster {
     /// Answers a lookup or a query for attributes, if only a search delegation makes that possible.
     pub(crate) fn approximate_attributes(&mut self, query: &Query) -> Option<Attributes> {
@@ -35,7 +42,9 @@ impl Cluster {
             _ => return None,
         };
         let known = self.cache.permissions(now, ino)?.attributes;
-        let needs_exact = self.cache.delegations.search.was_just_opened(ino) || known.links == 0;
+        let interval = REFRESH_INTERVAL.max(REFRESH_ROUND_TRIPS * self.requests.renewal_latency());
+        let needs_exact =
+            self.cache.delegations.search.needs_refresh(ino, now - interval) || known.links == 0;
         if needs_exact || self.cache.attributes(now, ino).is_some() || !self.io.is_ready() {
             return None;
         }
@@ -73,8 +82,14 @@ impl Cluster {
         else {
             return;
         };
+        let changed = if let Response::OpReply { directories, .. } = response {
+            &directories[..]
+        } else {
+            &[]
+        };
         for grant in grants.iter().filter(|grant| grant.rights.contains(SEARCH_DELEGATION)) {
-            self.cache.delegations.search.on_answered(sent, grant.ino);
+            let is_change = changed.iter().any(|directory| directory.ino == grant.ino);
+            self.cache.delegations.search.on_answered(sent, grant.ino, is_change);
         }
     }
 
@@ -92,7 +107,7 @@ impl Cluster {
 }
 
 /// A time that no completed change is newer than. The upper bound of cluster time is slightly in
-/// the future, which makes `make` warn, so this prefers a wall clock that is within the bounds.
+/// the future, which makes `make` warn. So a wall clock is trusted if it is within the bounds.
 fn present(cluster_time: RangeInclusive<Timestamp>, wall_clock: Option<Timestamp>) -> Timestamp {
     wall_clock.filter(|time| cluster_time.contains(time)).unwrap_or(*cluster_time.end())
 }

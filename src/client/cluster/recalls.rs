@@ -99,6 +99,10 @@ impl Cluster {
             keep.without(DATA_DELEGATION)
         };
         let lost = self.revoke(Some(id), ino, keep.with(Delegation::WRITE));
+        // A writer's cached entries lack its local changes.
+        if lost.contains(Delegation::NAMES) && !may_write {
+            self.cache.keep_names(ino);
+        }
         // Cached data stays valid if the other client only reads and this one had no write
         // delegation.
         if returns_write || !keep.contains(Delegation::READ) {

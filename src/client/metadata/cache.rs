@@ -19,9 +19,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{
-    Attributes, Cookie, Delegation, FileKind, InodeId, Name, SNAPSHOTS, Timestamp,
-};
+use dfs_proto::types::{Attributes, Cookie, Delegation, FileKind, InodeId, Name, Timestamp};
 use dfs_proto::wire::footprint::{AffectedEntry, NameUse};
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Request, Response};
@@ -31,7 +29,7 @@ use dfs_proto::wire::namespace::{
 
 use super::allowance::{Allowance, ITEM_BYTES, QUERY_BYTES};
 use super::delegated_directories::DelegatedDirectories;
-use super::delegations::{DelegationTable, NAMED, Retention};
+use super::delegations::{DelegationTable, Retention};
 use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::hashed_entry::HashedEntry;
 use super::in_flight::InFlightChanges;
@@ -210,33 +208,34 @@ impl MetadataCache {
         if self.in_flight.is_changing_name(directory, name) {
             return Entry::Unknown;
         }
-        if !self.may_use_entries(now, directory) {
-            let has_lease = self.delegations.has_lease(now);
-            return if has_lease { self.searched_entry(directory, name) } else { Entry::Unknown };
+        let mut entry = Entry::Unknown;
+        if self.may_use_entries(now, directory) {
+            self.delegations.mark_used(directory);
+            let delegated = self.delegated_dirs.entry(directory, name);
+            entry = delegated.unwrap_or_else(|| self.dentries.entry(directory, name));
         }
-        self.delegations.mark_used(directory);
-        match self.delegated_dirs.entry(directory, name) {
-            Some(entry) => entry,
-            None => self.dentries.entry(directory, name),
+        match entry {
+            Entry::Unknown if self.delegations.has_lease(now) => self.kept_entry(directory, name),
+            entry => entry,
         }
     }
 
-    /// Under `NAMES`, only the other caches count, because the kernel may then keep the entry.
-    fn searched_entry(&self, directory: InodeId, name: &Name) -> Entry {
-        let child = self.delegations.search.child(directory, name);
-        let has_names = || self.delegations.held(directory).contains(Delegation::NAMES);
-        child.filter(|_| !has_names()).map_or(Entry::Unknown, Entry::Present)
+    fn kept_entry(&self, directory: InodeId, name: &Name) -> Entry {
+        self.delegations.kept_names.child(directory, name).map_or(Entry::Unknown, Entry::Present)
     }
 
-    /// Caches a name under the search delegation, if the session has one, and the reply has
-    /// granted a delegation on the inode. `.snap` comes and goes without a recall.
-    fn store_searched_name(&mut self, directory: InodeId, name: &Name, grant: Option<&Grant>) {
-        if let Some(&Grant { ino, rights }) = grant.filter(|_| !self.delegations.search.is_empty())
-            && Delegation(rights.0 & self.delegations.held(ino).0).intersects(NAMED)
-            && !self.delegations.is_returning(ino)
-            && name.as_bytes() != SNAPSHOTS
-        {
-            self.delegations.search.store_name(directory, name, ino);
+    /// Keeps a name from a reply with these `rights` on its inode. A grant shows that no change of
+    /// the name is pending, and the search delegation that nobody has acquired the directory.
+    fn keep_name(&mut self, directory: InodeId, name: &Name, Grant { ino, rights }: Grant) {
+        if !rights.is_empty() && self.delegations.search.contains(directory) {
+            self.delegations.keep_name(directory, name, ino);
+        }
+    }
+
+    /// Called when the delegation on the directory's entries is recalled, while they are current.
+    pub(crate) fn keep_names(&mut self, directory: InodeId) {
+        for (name, ino) in self.dentries.present(directory) {
+            self.delegations.keep_name(directory, name, ino);
         }
     }
 
@@ -280,11 +279,16 @@ impl MetadataCache {
 
     /// The last known state of the entry, whether or not it is still valid.
     pub(crate) fn peek_entry(&self, directory: InodeId, name: &Name) -> Entry {
-        let delegated = self.delegated_dirs.entry(directory, name);
-        delegated.unwrap_or_else(|| match self.dentries.peek(directory, name) {
-            Entry::Unknown => self.searched_entry(directory, name),
+        match self.peek_recallable_entry(directory, name) {
+            Entry::Unknown => self.kept_entry(directory, name),
             entry => entry,
-        })
+        }
+    }
+
+    /// Like [`Self::peek_entry`], for the entries that the directory's own delegations cover.
+    fn peek_recallable_entry(&self, directory: InodeId, name: &Name) -> Entry {
+        let delegated = self.delegated_dirs.entry(directory, name);
+        delegated.unwrap_or_else(|| self.dentries.peek(directory, name))
     }
 
     /// Returns the inodes that need write delegations for the operation to run locally. Returns
@@ -430,7 +434,7 @@ impl MetadataCache {
         found: Option<InodeId>,
     ) -> Option<Time> {
         let found = found.map_or(Entry::Absent, Entry::Present);
-        let is_known = self.peek_entry(directory, name) == found;
+        let is_known = self.peek_recallable_entry(directory, name) == found;
         self.entries_valid_until(directory)
             .filter(|_| is_known && !self.in_flight.is_changing_name(directory, name))
     }
@@ -481,7 +485,7 @@ impl MetadataCache {
                 if self.is_granted(grants, attributes.ino, Delegation::READ) {
                     self.store_entry(*parent, name, attributes);
                 }
-                self.store_searched_name(*parent, name, grant_on(grants, attributes.ino));
+                self.keep_name(*parent, name, grant_on(grants, attributes.ino));
                 self.store_attributes(attributes, grants);
             }
             (Query::Lookup { parent, name }, QueryReply::Absent)
@@ -533,7 +537,7 @@ impl MetadataCache {
                 for entry in entries.iter().filter(|entry| entry.attributes_valid) {
                     let rights = granted.get(&entry.attributes.ino).copied().unwrap_or_default();
                     let grant = Grant { ino: entry.attributes.ino, rights };
-                    self.store_searched_name(*ino, &entry.name, Some(&grant));
+                    self.keep_name(*ino, &entry.name, grant);
                     self.store_attributes(&entry.attributes, &[grant]);
                 }
             }
@@ -711,7 +715,7 @@ impl MetadataCache {
         }
         for (directory, name) in &write_set.names {
             self.dentries.invalidate(*directory, name);
-            self.delegations.search.invalidate_name(*directory, name);
+            self.delegations.kept_names.invalidate(*directory, name);
             self.dentries.invalidate_listing(*directory);
             self.delegations.invalidate_attributes(*directory);
         }
@@ -771,7 +775,7 @@ impl MetadataCache {
             let entry = match (usage, replied, moved) {
                 (NameUse::Added, OpReply::Entry { attributes, .. }, _) => {
                     self.store_entry(*directory, name, attributes);
-                    self.store_searched_name(*directory, name, grant_on(grants, attributes.ino));
+                    self.keep_name(*directory, name, grant_on(grants, attributes.ino));
                     Entry::Present(attributes.ino)
                 }
                 (NameUse::Removed, ..) => Entry::Absent,
@@ -808,8 +812,9 @@ impl MetadataCache {
     }
 }
 
-fn grant_on(grants: &[Grant], ino: InodeId) -> Option<&Grant> {
-    grants.iter().find(|grant| grant.ino == ino)
+fn grant_on(grants: &[Grant], ino: InodeId) -> Grant {
+    let found = grants.iter().find(|grant| grant.ino == ino);
+    found.copied().unwrap_or(Grant { ino, rights: Delegation::NONE })
 }
 
 fn listed(

@@ -35,13 +35,14 @@ use dfs_proto::internal::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Name, Term};
+use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Name, SNAPSHOTS, Term};
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::internal::{DATA_DELEGATION, XattrSet};
 use dfs_proto::wire::message::Grant;
 
 use super::delegated_directories::DelegatedDirectories;
 use super::hashed_entry::HashedEntry;
+use super::kept_names::KeptNames;
 use super::search::SearchCache;
 use super::write_state::WriteState;
 use super::xattrs::{ACL_NAMES, CachedXattrs, is_cacheable_acl};
@@ -56,7 +57,7 @@ const LEASE: Duration = limits::SESSION_LEASE.saturating_sub(limits::SESSION_MAR
 pub(crate) const VOLATILE: Delegation =
     Delegation(PAGES.0 | Delegation::NAMES.0 | Delegation::FILES.0 | SEARCH_DELEGATION.0);
 /// Delegations that the leader recalls before the inode is renamed or loses a name.
-pub(super) const NAMED: Delegation = Delegation(Delegation::READ.0 | SEARCH_DELEGATION.0);
+const NAMED: Delegation = Delegation(Delegation::READ.0 | SEARCH_DELEGATION.0);
 /// Delegations under which the kernel may keep a file's pages.
 pub(crate) const PAGES: Delegation = Delegation(Delegation::READ.0 | DATA_DELEGATION.0);
 /// Delegations that allow caching attributes, layout and data.
@@ -151,6 +152,7 @@ pub(crate) struct DelegationTable {
     /// Index of `covered_by`, with the file.
     covered: BTreeSet<(HashedEntry, InodeId)>,
     pub(crate) search: SearchCache,
+    pub(crate) kept_names: KeptNames,
     /// Injects [`crate::InjectedBug::OldAclKept`].
     pub(crate) keeps_old_acls: bool,
 }
@@ -340,12 +342,13 @@ impl DelegationTable {
     fn add_write(&mut self, ino: InodeId) -> &mut InodeDelegations {
         self.unused.remove(&ino);
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
-        // The leader does not recall it from the writer, whose local changes would outdate it.
+        // The leader recalls nothing from the writer, whose local changes would outdate these.
         if held.rights.contains(SEARCH_DELEGATION) {
             held.rights = held.rights.without(SEARCH_DELEGATION);
             self.search.end(ino);
-            self.search.on_revoked(ino);
+            self.kept_names.on_revoked(ino);
         }
+        self.kept_names.invalidate_directory(ino);
         if !held.rights.contains(Delegation::WRITE) {
             self.write_delegation_count += 1;
             held.xattrs = None;
@@ -429,8 +432,8 @@ impl DelegationTable {
         if lost.contains(SEARCH_DELEGATION) {
             self.search.end(ino);
         }
-        if !held.rights.intersects(NAMED) && !self.search.is_empty() {
-            self.search.on_revoked(ino);
+        if !held.rights.intersects(NAMED) {
+            self.kept_names.on_revoked(ino);
         }
         if held.rights.is_empty() {
             self.held.remove(&ino);
@@ -708,6 +711,7 @@ impl DelegationTable {
 
     pub(crate) fn invalidate_all_attributes(&mut self) {
         self.search.invalidate_all();
+        self.kept_names.clear();
         self.held.values_mut().for_each(|held| (held.attributes, held.xattrs) = (None, None));
     }
 
@@ -738,6 +742,16 @@ impl DelegationTable {
         }
     }
 
+    /// Caches a current name of the inode for as long as the inode's delegation lasts, if it has one
+    /// from the leader. `.snap` comes and goes without a recall.
+    pub(super) fn keep_name(&mut self, directory: InodeId, name: &Name, ino: InodeId) {
+        let is_named =
+            |held: &InodeDelegations| held.rights.intersects(NAMED) && held.covered_by.is_none();
+        if self.held.get(&ino).is_some_and(is_named) && name.as_bytes() != SNAPSHOTS {
+            self.kept_names.store(directory, name, ino);
+        }
+    }
+
     /// Called when this session renames or links the inode.
     pub(crate) fn invalidate_entry(&mut self, ino: InodeId) {
         if let Some(held) = self.held.get_mut(&ino) {
@@ -757,7 +771,7 @@ impl DelegationTable {
     /// Asserts that the LRU order is correct and that nothing is cached without a delegation.
     pub(crate) fn check_invariants(&self) {
         self.held.check_invariants();
-        self.search.check_invariants(|ino| self.held(ino).intersects(NAMED));
+        self.kept_names.check_invariants(|ino| self.held(ino).intersects(NAMED));
         let searched = self.held.iter().filter(|(_, it)| it.rights.contains(SEARCH_DELEGATION));
         let searched = BTreeSet::from_iter(searched.map(|(ino, _)| ino));
         assert_eq!(searched, self.search.directories().collect());

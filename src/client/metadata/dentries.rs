@@ -310,6 +310,15 @@ impl DentryCache {
         self.directories.get(&directory).map_or(Cookie(0), |cached| cached.newest_cookie)
     }
 
+    /// The cached entries that exist.
+    pub(super) fn present(&self, directory: InodeId) -> impl Iterator<Item = (&Name, InodeId)> {
+        let entries = self.directories.get(&directory).into_iter().flat_map(|it| &it.entries);
+        entries.filter_map(|(name, entry)| match entry {
+            Entry::Present(ino) => Some((name, *ino)),
+            Entry::Absent | Entry::Unknown => None,
+        })
+    }
+
     /// Invalidates one entry.
     pub(crate) fn invalidate(&mut self, directory: InodeId, name: &Name) {
         let Some(cached) = self.directories.get_mut(&directory) else { return };

@@ -13,6 +13,7 @@ pub(crate) mod hashed_entry;
 mod hashed_names;
 pub(crate) mod in_flight;
 mod inode_set;
+mod kept_names;
 pub(crate) mod large_files;
 pub(crate) mod layouts;
 pub(crate) mod open_inodes;

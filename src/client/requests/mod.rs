@@ -370,6 +370,11 @@ impl Requests {
         self.cluster_time.as_ref().map(|(request, time)| time.after(now.since(request.end)))
     }
 
+    /// Unlike other requests, a renewal waits for neither recalls nor the log.
+    pub(crate) fn renewal_latency(&self) -> Duration {
+        self.cluster_time.as_ref().map_or(Duration::ZERO, |(it, _)| it.end.since(it.start))
+    }
+
     /// The earliest and latest possible cluster time. [`Self::cluster_now`] lags by the latency of
     /// the last renewal's reply.
     pub(crate) fn cluster_time_bounds(&self, now: Time) -> Option<RangeInclusive<Timestamp>> {

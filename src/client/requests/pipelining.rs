@@ -29,8 +29,10 @@ impl Requests {
         let is_released = |(entry, id): &(u64, RequestId)| {
             self.journal.is_sent(*entry) && self.pending.get(id).is_some_and(|it| it.follows_batch)
         };
-        let released = Vec::from_iter(self.behind_journal.extract_if(.., is_released));
-        released.into_iter().for_each(|(_, id)| self.send(io, id));
+        for (entry, id) in Vec::from_iter(self.behind_journal.iter().copied().filter(is_released)) {
+            self.behind_journal.remove(&(entry, id));
+            self.send(io, id);
+        }
     }
 
     /// The first attempt of this call's commit, if it is in flight.

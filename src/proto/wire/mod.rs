@@ -20,5 +20,6 @@ pub mod listing;
 pub mod message;
 pub mod names;
 pub mod namespace;
+mod pipelining;
 pub mod quota;
 pub mod snapshots;

@@ -311,34 +311,3 @@ fn seventeenth_node_adds_placement_groups() {
         "{copies} replicas copied; only chunks from before the join should move, once"
     );
 }
-
-#[test]
-fn contended_creates_cost_four_requests_and_few_recalls() {
-    let mut cluster = Cluster::new(25, 3);
-    let mounts: [Pid; 12] = std::array::from_fn(|_| cluster.writeback_client());
-    let directory =
-        cluster.add_inode(mounts[0], create_op(ROOT, "shared", NewKind::Directory, true));
-    // The requests that the kernel sends for each new file.
-    let create_delegated = |cluster: &mut Cluster, number: usize| {
-        let mount = mounts[number % mounts.len()];
-        let text = number.to_string();
-        let getattr = Query::Attributes { ino: directory };
-        for query in
-            [getattr.clone(), getattr, Query::Lookup { parent: directory, name: name(&text) }]
-        {
-            let token = cluster.run.send(mount, Call::Query(query));
-            assert!(matches!(cluster.run.wait(token), Ok(_) | Err(Status::NotFound)));
-        }
-        cluster.add_inode(mount, create_op(directory, &text, NewKind::File, true));
-        cluster.run.run_for(MILLISECOND);
-    };
-    (0..500).for_each(|number| create_delegated(&mut cluster, number));
-    let before = mounts.map(|mount| cluster.counters(mount));
-    let recalls = cluster.sent_by_all("recall notice").frames;
-    (500..3500).for_each(|number| create_delegated(&mut cluster, number));
-    let asked = |at: usize| cluster.requests_since(mounts[at], before[at]).0;
-    let requests = (0..mounts.len()).map(asked).sum::<u64>() as f64 / 3000.0;
-    let recalls = cluster.sent_by_all("recall notice").frames - recalls;
-    // Some recalls remain if the simulated network stalls until the leader drops its counts.
-    assert!(requests < 4.3 && recalls < 1000, "{requests:.2} requests each, {recalls} recalls");
-}

@@ -204,6 +204,35 @@ fn no_rates_make_delegations_much_worse_on_linux_6_1() {
     assert_grid_is_fair(millis(4), Linux::V6_1, millis(3000));
 }
 
+/// A create takes the lookup and the change, and a rename one more of each, plus the commit.
+#[test]
+fn writers_of_a_shared_directory_send_nothing_to_each_other() {
+    for (publishes, requests_max) in [(false, 2.2), (true, 6.3)] {
+        let mut site = Site::new(12, millis(2), Some(NEW_LINUX), 0);
+        let writers = Vec::from_iter((0..12).map(|mount| {
+            site.repeat(mount, millis(5), async move |kernel, number| {
+                let directory = shared_directory(kernel).await;
+                let [new, done] = ["new", "done"].map(|it| name(&format!("{it}{mount}.{number}")));
+                assert_eq!(kernel.open_path(directory, &new).await, Ok(None));
+                kernel.make(directory, &new, NewKind::File).await;
+                if publishes {
+                    let renamed =
+                        kernel.rename(directory, &new, directory, &done, RenameMode::Replace);
+                    renamed.await.expect("a rename");
+                }
+            })
+        }));
+        site.wait_for_steps(&writers[0], 20);
+
+        let (steps, recalls) =
+            (writers[0].steps(), site.cluster.sent_by_all("recall notice").frames);
+        let requests = site.requests(0, |site| site.wait_for_steps(&writers[0], steps + 200));
+        let recalls = site.cluster.sent_by_all("recall notice").frames - recalls;
+        let each = requests as f64 / 200.0;
+        assert!(each <= requests_max && recalls == 0, "{each} requests each, {recalls} recalls");
+    }
+}
+
 #[test]
 fn waiting_for_a_marker_costs_the_writer_a_few_requests_per_check() {
     let mut site = Site::new(2, millis(2), Some(NEW_LINUX), 0);

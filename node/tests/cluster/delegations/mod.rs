@@ -23,6 +23,7 @@ use dfs_proto::types::{
     Timestamp,
 };
 use dfs_proto::wire::internal::DATA_DELEGATION;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Recall, Request, Response};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, SyncStage, WriteAt,
@@ -511,17 +512,26 @@ fn create_recalls_cached_entry() {
 
 #[test]
 fn repeated_entry_recalls_revoke_directory() {
-    let mut leader = Leader::with(&[A, B]);
-    leader.query(B, lookup("y")).unwrap();
-    for index in 0..limits::NAME_RECALLS_MAX {
-        let request = leader.send_op(A, create(&format!("f{index}"), false));
+    // Changes in quick succession make the directory busy.
+    let slowly =
+        (limits::CONTENDED_TIME + Duration::from_millis(100), limits::NAME_RECALLS_MAX.into());
+    for (pause, single_recalls) in [slowly, (Duration::ZERO, limits::CONTENDED_RECALLS)] {
+        let mut leader = Leader::with(&[A, B]);
+        leader.query(B, lookup("y")).unwrap();
+        for index in 0..single_recalls {
+            let request = leader.send_op(A, create(&format!("f{index}"), false));
+            assert!(matches!(leader.recalls(B)[..], [Recall::Name { .. }]));
+            leader.acknowledge(B);
+            assert!(leader.response(A, request).is_some());
+            leader.advance_renewing(pause, &[A, B]);
+        }
+
+        leader.send_op(A, create("last", false));
+        assert!(matches!(leader.recalls(B)[..], [Recall::Inode { ino: ROOT, keep }]
+            if SEARCH_DELEGATION.contains(keep)));
         leader.acknowledge(B);
-        assert!(leader.response(A, request).is_some());
+        leader.create(A, "free", false);
     }
-    leader.send_op(A, create("last", false));
-    assert_eq!(leader.recalls(B), [Recall::Inode { ino: ROOT, keep: Delegation::NONE }]);
-    leader.acknowledge(B);
-    leader.create(A, "free", false);
 }
 
 #[test]
@@ -808,7 +818,17 @@ fn use_earns_a_delegation_on_a_contended_inode() {
     let mut leader = Leader::with(&[A, B]);
     let ino = leader.create(A, "x", false).ino;
     assert_price(&mut leader, ino, Query::Open { ino, sequence: 1 }, 2);
-    assert_price(&mut leader, ROOT, lookup("absent"), 8);
+}
+
+#[test]
+fn changes_of_a_directory_itself_never_suspend_its_delegations() {
+    let mut leader = Leader::with(&[A, B]);
+    for mode in 0..2 * limits::CONTENDED_RECALLS {
+        let (_, grants) = leader.query(B, Query::Attributes { ino: ROOT }).unwrap();
+        assert_eq!(Vec::from_iter(grants.iter().map(|it| it.rights)), [Delegation::READ]);
+        leader.send_op(A, chmod(ROOT, 0o770 + mode as u16));
+        leader.acknowledge(B);
+    }
 }
 
 #[test]

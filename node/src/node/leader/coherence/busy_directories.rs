@@ -91,8 +91,13 @@ impl BusyDirectories {
 
     /// Forgets the directories without recent shared changes. Returns those that were busy.
     pub fn take_quiet(&mut self, now: Time) -> Vec<InodeId> {
-        let quiet = self.0.extract_if(.., |_, it| now.since(it.changed) >= limits::CONTENDED_TIME);
-        quiet.filter(|(_, directory)| directory.is_busy()).map(|(ino, _)| ino).collect()
+        let mut were_busy = Vec::new();
+        self.0.retain(|ino, directory| {
+            let is_quiet = now.since(directory.changed) >= limits::CONTENDED_TIME;
+            were_busy.extend((is_quiet && directory.is_busy()).then_some(*ino));
+            !is_quiet
+        });
+        were_busy
     }
 }
 

@@ -600,9 +600,9 @@ impl Caching {
     }
 
     /// Tries to grant a read delegation. Grants nothing if the inode is about to change or be
-    /// freed, is a [contended](super::contention) file, is write-delegated to another session, or is
-    /// being recalled from this session. The entries of a [busy](super::busy_directories) directory
-    /// are not delegated. Contention does not affect the holder of the write delegation.
+    /// freed, is a [contended](super::contention) file, is write-delegated to another session, or
+    /// is being recalled from this session. The entries of a [busy](super::busy_directories)
+    /// directory are not delegated. Contention does not affect the holder of the write delegation.
     fn grant(
         &mut self,
         namespace: &Namespace,

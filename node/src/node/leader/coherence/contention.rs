@@ -67,7 +67,10 @@ impl Contention {
         }
 
         let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
-        self.queries.extract_if(all, |(_, other), _| *other != session).for_each(drop);
+        let others = self.queries.range(all).map(|(key, _)| *key).filter(|key| key.1 != session);
+        for key in Vec::from_iter(others) {
+            self.queries.remove(&key);
+        }
     }
 
     /// Counts a query about a file. Nothing is earned while a pending operation `is_changing` it.
