@@ -19,11 +19,12 @@ use dfs_proto::internal::SharingBug;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, InodeId, Timestamp};
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
-use dfs_proto::wire::message::Response;
-use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::message::{Request, Response};
+use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::Cluster;
 use crate::metadata::dentries::Entry;
+use crate::requests::{Body, Completed, RequestPurpose};
 
 /// A reader asks again after this time, or after so many round trips if that is longer.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -90,6 +91,35 @@ impl Cluster {
         for grant in grants.iter().filter(|grant| grant.rights.contains(SEARCH_DELEGATION)) {
             let is_change = changed.iter().any(|directory| directory.ino == grant.ino);
             self.cache.delegations.search.on_answered(sent, grant.ino, is_change);
+        }
+    }
+
+    /// Lists a page of a busy directory after many lookups there. A writer does not, because every
+    /// unlink and rename would then have to recall the file from all the others.
+    pub(super) fn prefetch_names(&mut self, Completed { purpose, body, result, .. }: &Completed) {
+        let (Body::Plain(Request::Query(query)), Ok(Response::QueryReply { answer, .. })) =
+            (body, result)
+        else {
+            return;
+        };
+        let cache = &mut self.cache;
+        match (query, answer) {
+            (&Query::Lookup { parent, .. }, QueryReply::Attributes(_))
+                if cache.delegations.search.is_reader_of(parent)
+                    && cache.delegations.allows_prefetch()
+                    && self.policy.accounts.may_speculate(parent) =>
+            {
+                if let Some(after) = cache.name_prefetch.on_miss(parent) {
+                    self.prefetch_listing(parent, after);
+                }
+            }
+            (
+                Query::ReadDirectory { ino, after, .. },
+                QueryReply::Directory { entries, end, .. },
+            ) if *purpose == RequestPurpose::PrefetchListing => {
+                cache.name_prefetch.on_listed(*ino, *after, entries, *end)
+            }
+            _ => {}
         }
     }
 

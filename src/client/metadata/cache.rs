@@ -33,6 +33,7 @@ use super::delegations::{DelegationTable, Retention};
 use super::dentries::{DentryCache, Entry, ListedEntry};
 use super::hashed_entry::HashedEntry;
 use super::in_flight::InFlightChanges;
+use super::name_prefetch::NamePrefetch;
 use super::search::Permissions;
 use super::shuffle::{ListedFile, ShufflePrefetch};
 use super::xattrs::ACL_NAMES;
@@ -69,6 +70,8 @@ pub(crate) struct MetadataCache {
     pub(crate) shuffle_prefetch: ShufflePrefetch,
     /// Directories likely to be listed next.
     pub(crate) directory_prefetch: DirectoryPrefetch,
+    /// Names in busy directories.
+    pub(crate) name_prefetch: NamePrefetch,
     /// Inodes likely to be changed next.
     pub(crate) delegation_prefetch: PrefetchWindow,
     /// Replica counts that files inherited from their directory. A file's count never changes, so

@@ -22,7 +22,7 @@ const PREFETCH_MISSES_MIN: u32 = 2;
 const USEFUL_HITS_MIN: u32 = 128;
 /// While a listing is being prefetched page by page, at most this many lookup misses trigger the
 /// next page. That many misses cost about as much as fetching a page.
-const MISSES_PER_PAGE_MAX: u32 = 16;
+pub(super) const MISSES_PER_PAGE_MAX: u32 = 16;
 /// A listing page is *unsettled* if at least this many of its entries had no valid attributes,
 /// because other sessions were writing those files. Such a page is worth fetching again later.
 const UNSETTLED_ENTRIES_MIN: usize = 4;

@@ -16,6 +16,7 @@ mod inode_set;
 mod kept_names;
 pub(crate) mod large_files;
 pub(crate) mod layouts;
+mod name_prefetch;
 pub(crate) mod open_inodes;
 pub(crate) mod predictor;
 pub(crate) mod read_times;

@@ -43,6 +43,11 @@ impl SearchCache {
         self.directories.contains_key(&directory)
     }
 
+    /// Whether the session has a search delegation, and has changed nothing under it.
+    pub(crate) fn is_reader_of(&self, directory: InodeId) -> bool {
+        self.directories.get(&directory).is_some_and(|it| !it.is_writer)
+    }
+
     pub(crate) fn directories(&self) -> impl Iterator<Item = InodeId> {
         self.directories.keys().copied()
     }
