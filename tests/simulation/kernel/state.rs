@@ -397,6 +397,8 @@ impl State {
         let is_busy = has_writer || self.is_locked(RENAME_LOCK);
         if old.0 != parent && is_busy {
             self.trace(format_args!("cannot move the dentry of {}", found.ino));
+            // Linux has already invalidated any dentry that this name had for another inode.
+            self.drop_dentry(parent, name);
             return false;
         }
 
