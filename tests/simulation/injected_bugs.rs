@@ -4,12 +4,14 @@
 use std::fmt::Debug;
 
 use dfs_node::node::InjectedBug;
+use dfs_proto::internal::SharingBug;
 
 use crate::kernel::{Linux, Load};
 use crate::plan::Plan;
 use crate::run::faults::byzantine::run_byzantine_seed;
 use crate::run::panics::catch_panic;
 use crate::run::{run_client_seed, run_drains, run_seed, run_with_data_nodes};
+use crate::scenarios::busy_directories::share_directories;
 use crate::scenarios::consistency::{
     increment_mapped_counters, replace_file_and_crash, tail_growing_file, unlink_open_logs,
     watch_changing_entry,
@@ -20,6 +22,7 @@ use crate::scenarios::forks::fork_busy_directory;
 use crate::scenarios::kept_pages::change_metadata_of_cached_file;
 use crate::scenarios::locks::contend_for_locks;
 use crate::scenarios::page_cache::ranks::{Trouble, update_array};
+use crate::scenarios::pipelined::{publish_files, remove_trees};
 use crate::scenarios::power_loss::partition_leader_and_client;
 use crate::scenarios::workers::{recall_during_reply, stream_and_crash};
 use crate::world::workers::{WorkerBug, WorkerOptions};
@@ -310,4 +313,68 @@ fn injected_hashes_swapped() {
     let workers = |bug| WorkerOptions { bug: Some(bug), ..WorkerOptions::default() };
     let run = |seed, bug| catch_panic(|| stream_and_crash(seed, Some(workers(bug))));
     assert_caught(run, WorkerBug::HashesSwapped, 0, &["the stream is stored", "wrong data"]);
+}
+
+/// Like [`assert_caught`], for a bug in the search delegations of busy directories.
+fn assert_search_bug_caught(bug: SharingBug, known: u64, evidence: &[&str]) {
+    let run = |seed, bug| catch_panic(|| share_directories(seed, Some(bug)));
+    assert_caught(run, bug, known, evidence);
+}
+
+#[test]
+fn injected_search_outlives_chmod() {
+    assert_search_bug_caught(SharingBug::SearchOutlivesChmod, 0, &["stale permissions"]);
+}
+
+#[test]
+fn injected_search_outlives_acquire() {
+    assert_search_bug_caught(SharingBug::SearchOutlivesAcquire, 0, &["stale permissions"]);
+}
+
+#[test]
+fn injected_search_never_ends() {
+    assert_search_bug_caught(SharingBug::SearchNeverEnds, 0, &["approximate despite Quiet"]);
+}
+
+#[test]
+fn injected_newcomers_only_search() {
+    assert_search_bug_caught(
+        SharingBug::NewcomersOnlySearch,
+        0,
+        &["approximate despite Latecomer"],
+    );
+}
+
+#[test]
+fn injected_searched_name_kept() {
+    assert_search_bug_caught(SharingBug::SearchedNameKept, 0, &["stale name"]);
+}
+
+#[test]
+fn injected_old_times_reported() {
+    assert_search_bug_caught(SharingBug::OldTimesReported, 0, &["a time is too old"]);
+}
+
+#[test]
+fn injected_open_ignored() {
+    assert_search_bug_caught(SharingBug::OpenIgnored, 0, &["approximate despite Opened"]);
+}
+
+#[test]
+fn injected_search_reclaimed() {
+    assert_search_bug_caught(SharingBug::SearchReclaimed, 0, &["approximate despite Quiet"]);
+}
+
+#[test]
+fn injected_own_chmod_ignored() {
+    assert_search_bug_caught(SharingBug::OwnChmodIgnored, 0, &["stale permissions"]);
+}
+
+#[test]
+fn injected_dependency_omitted() {
+    let run = |seed, bug| catch_panic(|| publish_files(seed, Some(bug)));
+    assert_caught(run, SharingBug::DependencyOmitted, 0, &["is incomplete"]);
+
+    let run = |seed, bug| catch_panic(|| remove_trees(seed, Some(bug)));
+    assert_caught(run, SharingBug::DependencyOmitted, 0, &["empty directory: NotEmpty"]);
 }

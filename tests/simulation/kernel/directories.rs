@@ -20,12 +20,16 @@ impl Kernel {
         Ok(OpenDirectory { ino, handle: opened(reply)?.handle })
     }
 
+    pub async fn close_directory(&self, OpenDirectory { handle, .. }: OpenDirectory) {
+        self.send_request(user(0), Request::ReleaseDirectory { handle }).await;
+    }
+
     /// fsync(2) followed by close(2).
     pub async fn sync_and_close(&self, directory: OpenDirectory) -> Result<(), Status> {
         let OpenDirectory { ino, handle } = directory;
         let synced =
             self.reply_to(Request::Sync { ino, handle: Some(handle), directory: true }).await;
-        self.send_request(user(0), Request::ReleaseDirectory { handle }).await;
+        self.close_directory(directory).await;
         synced.map(drop)
     }
 

@@ -132,8 +132,13 @@ impl Kernel {
         self.remove(parent, name, Request::Unlink { parent, name: name.as_bytes().to_vec() }).await
     }
 
+    pub async fn rmdir(&self, parent: InodeId, name: &Name) -> Result<Reply, Status> {
+        let request = Request::RemoveDirectory { parent, name: name.as_bytes().to_vec() };
+        self.remove(parent, name, request).await
+    }
+
     /// unlink(2) or rmdir(2).
-    pub(super) async fn remove(
+    async fn remove(
         &self,
         parent: InodeId,
         name: &Name,

@@ -77,6 +77,11 @@ impl Kernel {
         self.0.borrow().linux
     }
 
+    /// See [`Mount::hide_threads`].
+    pub fn hides_threads(&self) -> bool {
+        self.0.borrow().hides_threads
+    }
+
     /// The races so far, oldest first.
     pub fn races(&self) -> Vec<RaceRecord> {
         self.0.borrow().races.clone()
@@ -158,10 +163,10 @@ pub struct Mount {
 }
 
 impl Mount {
-    pub fn new(config: Config, now: Time, seed: u64) -> Self {
+    pub fn new(config: Config, options: Options, now: Time, seed: u64) -> Self {
         // Small files must outgrow the twins, with caches that are not absurdly small.
         let twin_budget = config.cache_bytes / 8;
-        let mut fs = Fs::new(config, Options::default(), now, seed);
+        let mut fs = Fs::new(config, options, now, seed);
         internal::set_twin_budget(&mut fs, twin_budget);
 
         // Half of the mounts get one of the newest kernels.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use dfs_mount::fs::requests::{NewXattr, Reply, Request};
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition};
 use dfs_proto::status::Status;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{Attributes, InodeId};
 
 use super::Kernel;
 use super::state::{CachedAcl, Fields, Mode};
@@ -17,6 +17,11 @@ impl Kernel {
             Err(Status::Stale) => Err(Status::NotFound),
             result => result.map(drop),
         }
+    }
+
+    /// The attributes whose owner and mode `fuse_permission` applies.
+    pub async fn permissions(&self, ino: InodeId) -> Result<Attributes, Status> {
+        self.revalidate(ino, Fields::Permissions).await
     }
 
     /// The ACL that `fuse_permission` applies to a user other than the owner. Empty if there is

@@ -11,7 +11,7 @@ use super::Kernel;
 use super::attributes::ANY_VERSION;
 use super::connection::user;
 use super::replies::{LookupResult, entry, opened};
-use super::state::Mode;
+use super::state::{Mode, OpenFile};
 
 /// Maximum number of attempts when stat(2) gets ESTALE.
 const STALE_TRIES: usize = 4;
@@ -118,10 +118,7 @@ impl Kernel {
                 self.create(parent, &name, kind, mode, uid, choice).await
             }
             Op::Unlink { parent, name } => self.unlink(parent, &name).await,
-            Op::Rmdir { parent, name } => {
-                let request = Request::RemoveDirectory { parent, name: name.as_bytes().to_vec() };
-                self.remove(parent, &name, request).await
-            }
+            Op::Rmdir { parent, name } => self.rmdir(parent, &name).await,
             Op::SetXattr { ino, name, value, condition, .. } => {
                 let new = NewXattr { name: name.as_bytes().to_vec(), value, condition };
                 self.change_xattr(ino, Request::SetXattr { ino, new }).await.map(|()| Reply::Done)
@@ -314,6 +311,31 @@ impl Kernel {
         if matches!(kind, NewKind::File) && uid != 0 && choice.is_multiple_of(5) {
             return self.open_or_create(parent, name, mode, uid, choice).await;
         }
+        let opens = matches!(kind, NewKind::File) && choice.is_multiple_of(2);
+        let (attributes, file) = self.create_entry(parent, name, kind, mode, uid, opens).await?;
+        if let Some(file) = file {
+            self.put_file(file, choice).await;
+        }
+        Ok(Reply::Op(OpReply::Entry { attributes, created: true, write_granted: false }))
+    }
+
+    /// open(2) with `O_CREAT` and `O_EXCL`.
+    pub async fn create_file(&self, parent: InodeId, name: &Name) -> Result<OpenFile, Status> {
+        self.open_path(parent, name).await?;
+        let (_, file) = self.create_entry(parent, name, NewKind::File, 0o644, 0, true).await?;
+        Ok(file.expect("a create opens the file"))
+    }
+
+    /// Sends CREATE if `opens` is set, and otherwise MKNOD, MKDIR or SYMLINK.
+    async fn create_entry(
+        &self,
+        parent: InodeId,
+        name: &Name,
+        kind: NewKind,
+        mode: u16,
+        uid: u32,
+        opens: bool,
+    ) -> Result<(Attributes, Option<OpenFile>), Status> {
         let lock = self.lock_for_change(parent).await?;
         let epoch = self.state(|state| state.epoch);
         let text = name.as_bytes().to_vec();
@@ -324,7 +346,6 @@ impl Kernel {
             return Err(Status::Exists);
         }
         let open_mode = OpenMode::from_flags(libc::O_RDWR | libc::O_EXCL);
-        let opens = matches!(kind, NewKind::File) && choice.is_multiple_of(2);
         let request = match opens {
             true => Request::Create {
                 parent,
@@ -355,10 +376,8 @@ impl Kernel {
         });
         self.update_attributes(new_inode, found.attributes_lifetime, ANY_VERSION).await;
         drop(lock);
-        if let Some(opened) = open {
-            self.put_file(self.finish_open(new_inode.ino, open_mode, opened).await, choice).await;
-        }
-        Ok(Reply::Op(OpReply::Entry { attributes: new_inode, created: true, write_granted: false }))
+        let Some(opened) = open else { return Ok((new_inode, None)) };
+        Ok((new_inode, Some(self.finish_open(new_inode.ino, open_mode, opened).await)))
     }
 
     /// opendir, readdirplus to the end, closedir.

@@ -1,6 +1,7 @@
 //! Scripted scenarios for races and limits that the random workloads would rarely reach.
 
 mod budgets;
+pub mod busy_directories;
 pub mod consistency;
 pub mod covered_files;
 mod dead_connections;
@@ -16,6 +17,7 @@ mod mount_risks;
 mod names;
 pub mod page_cache;
 mod patience;
+pub mod pipelined;
 pub mod power_loss;
 mod quotas;
 mod recovery;

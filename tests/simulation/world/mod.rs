@@ -4,6 +4,7 @@
 mod dead_connections;
 pub mod links;
 pub mod network;
+mod pipelined;
 pub mod process;
 pub mod workers;
 
@@ -12,8 +13,10 @@ use std::hash::{DefaultHasher, Hasher};
 
 use dfs_client::internal::{Environment, Placement};
 use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
+use dfs_mount::fs::translate::Options;
 use dfs_node::internal::Extras;
 use dfs_node::node::{Node, NodeConfig};
+use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, NO_LISTENER, SessionToken};
@@ -30,6 +33,7 @@ use dfs_proto::wire::{codec, handshake};
 use super::kernel::Mount;
 use crate::workloads::trees;
 use network::{Arrival, ConnectionId, EndState, Host, Network, Pid, Speed};
+use pipelined::Pipelined;
 use process::{Clock, Process, ProcessOutput, Program};
 use workers::WorkerOptions;
 
@@ -59,7 +63,7 @@ enum Event {
     StallCheck(ConnectionId, usize),
     /// The dialer may notice that the connection is dead.
     LivenessCheck(ConnectionId),
-    /// A duplicate of a request arrives, long after the first.
+    /// A request arrives out of order, possibly as a duplicate.
     Duplicate(ConnectionId, usize, Frame),
     /// A timer set by [`World::set_timer`] fires.
     Timer(u64),
@@ -148,6 +152,8 @@ pub struct World {
     pub workers: Option<WorkerOptions>,
     /// A bug to inject into new clients and mounts.
     pub injected_bug: Option<InjectedBug>,
+    /// A bug to inject into all new processes.
+    pub sharing_bug: Option<SharingBug>,
     /// Hosts whose clients emulate an older release.
     pub older_clients: BTreeMap<Host, Level>,
     /// CPU-starved hosts, each with a period in nanoseconds. The host's process runs only once per
@@ -163,6 +169,9 @@ pub struct World {
     pub traffic: BTreeMap<(Pid, &'static str), Sent>,
     /// All messages of this kind are lost.
     pub dropped_kind: Option<&'static str>,
+    /// This share of the requests for changes is lost, or overtaken by later requests.
+    pub stray_changes_percent: u64,
+    pub pipelined: Pipelined,
     /// Inodes that each process asked the leader to change on behalf of an application. Any other
     /// change was made locally.
     pub requested_inodes: BTreeMap<Pid, BTreeSet<InodeId>>,
@@ -246,6 +255,7 @@ impl World {
             placement: None,
             local_nodes: BTreeMap::new(),
             injected_bug: None,
+            sharing_bug: None,
             older_clients: BTreeMap::new(),
             busy: BTreeMap::new(),
             drift_ppm: 100,
@@ -253,6 +263,8 @@ impl World {
             log: std::env::var_os("DFS_SIM_LOG").is_some(),
             traffic: BTreeMap::new(),
             dropped_kind: None,
+            stray_changes_percent: 0,
+            pipelined: Pipelined::default(),
             requested_inodes: BTreeMap::new(),
             id_changes: 0,
             clocks_step_from: u64::MAX,
@@ -309,7 +321,10 @@ impl World {
         let clock = self.clock();
         let seed = self.random.next();
         self.hosts.insert(address, host);
-        let node = create(config, clock.local(self.now), clock.wall(self.now), seed);
+        let mut node = create(config, clock.local(self.now), clock.wall(self.now), seed);
+        if let Some(bug) = self.sharing_bug {
+            dfs_node::internal::inject_bug(&mut node, bug);
+        }
         self.start(Process::new(pid, host, clock, Program::Node(Box::new(node))))
     }
 
@@ -324,6 +339,16 @@ impl World {
 
     pub fn start_mount_without_delegations(&mut self, host: Host, nodes: Vec<Address>) -> Pid {
         self.start_with(Process::mount, host, nodes, false)
+    }
+
+    /// Starts a mount with `-o relaxed=1`.
+    pub fn start_relaxed_mount(&mut self, host: Host, nodes: Vec<Address>) -> Pid {
+        let options = Options { relaxed: std::time::Duration::from_secs(1), ..Options::default() };
+        let process = |pid, host, clock: Clock, now, config, seed| {
+            let mount = Mount::new(config, options, clock.local(now), seed);
+            Process::new(pid, host, clock, Program::Mount(Box::new(mount)))
+        };
+        self.start_with(process, host, nodes, true)
     }
 
     fn start_with(
@@ -363,6 +388,7 @@ impl World {
             timeouts: caches.then(|| dfs_client::internal::Timeouts::of_mount(self.op_timeout)),
             is_durable: self.durable_clients.contains(&host),
             revoke_after,
+            injected_bug: self.sharing_bug,
             ..Environment::default()
         });
         if let Some(options) = self.workers {
@@ -578,6 +604,11 @@ impl World {
             let Program::Client(core) = &mut process.program else { panic!("not a plain client") };
             dfs_client::internal::submit_data_to(core, process.clock.local(now), token, call);
         });
+    }
+
+    /// When the next event is due.
+    pub fn next_event_at(&self) -> Option<u64> {
+        self.queue.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Processes the next event, unless it is later than `until`. Returns whether it did.
@@ -899,7 +930,17 @@ impl World {
         if end == 0 {
             self.on_dialer_sent(id, matches!(body, Body::Request(_)));
         }
+        self.pipelined.on_sent(id, frame.request, &body);
         if self.dropped_kind == Some(kind) {
+            return;
+        }
+        let may_stray = kind == "Namespace" && self.stray_changes_percent > 0;
+        if may_stray && self.random.chance(self.stray_changes_percent, 100) {
+            if self.random.chance(3, 4) {
+                let after = self.random.below(2 * SECOND) >> self.random.below(12);
+                let late = Event::Duplicate(id, 1 - end, Frame { body, ..frame });
+                self.schedule(self.now + after, late);
+            }
             return;
         }
         if matches!(body, Body::Request(Request::DeleteUploads { .. }))

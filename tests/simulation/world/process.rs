@@ -2,6 +2,7 @@
 
 use dfs_client::internal::{Environment, set_environment};
 use dfs_client::{Call, Config, Core, Event, Output, Reply};
+use dfs_mount::fs::translate::Options;
 use dfs_node::node::{Node, NodeOutput};
 use dfs_proto::link::{Hello, LinkAction, LinkEvent};
 use dfs_proto::status::Status;
@@ -123,7 +124,7 @@ impl Process {
 
     /// A mount, with a model of the kernel above it.
     pub fn mount(pid: Pid, host: Host, clock: Clock, now: u64, config: Config, seed: u64) -> Self {
-        let mount = Mount::new(config, clock.local(now), seed);
+        let mount = Mount::new(config, Options::default(), clock.local(now), seed);
         Process::new(pid, host, clock, Program::Mount(Box::new(mount)))
     }
 
