@@ -288,9 +288,9 @@ impl Calls {
 /// Whether this is a rename whose `missing` directories have yet to be paid for, as for a create.
 /// Otherwise publishing one file would take its directory from the sessions that use it next.
 ///
-/// A directory that no other session has recalled is exempt if the rename needs more anyway. Renames
-/// of existing files are usually part of a traversal, which its first request lets the session
-/// predict.
+/// A directory that no other session has recalled is exempt if the rename needs more anyway.
+/// Renames of existing files are usually part of a traversal, which its first request lets the
+/// session predict.
 fn waits_for_account(
     cluster: &Cluster,
     op: &Op,

@@ -104,8 +104,9 @@ impl Cluster {
         };
         let cache = &mut self.cache;
         match (query, answer) {
-            (&Query::Lookup { parent, .. }, QueryReply::Attributes(_))
+            (&Query::Lookup { parent, .. }, _)
                 if cache.delegations.search.is_reader_of(parent)
+                    && !cache.delegations.held(parent).contains(Delegation::NAMES)
                     && cache.delegations.allows_prefetch()
                     && self.policy.accounts.may_speculate(parent) =>
             {

@@ -742,8 +742,8 @@ impl DelegationTable {
         }
     }
 
-    /// Caches a current name of the inode for as long as the inode's delegation lasts, if it has one
-    /// from the leader. `.snap` comes and goes without a recall.
+    /// Caches a current name of the inode for as long as the inode's delegation lasts, if it has
+    /// one from the leader. `.snap` comes and goes without a recall.
     pub(super) fn keep_name(&mut self, directory: InodeId, name: &Name, ino: InodeId) {
         let is_named =
             |held: &InodeDelegations| held.rights.intersects(NAMED) && held.covered_by.is_none();

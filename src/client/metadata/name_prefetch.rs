@@ -1,8 +1,9 @@
 //! Decides when a reader of a busy directory lists a page of it, to save lookups of its files.
 //!
-//! Such a listing is not cached, so the [dentry cache](super::dentries) cannot tell where to
-//! continue. Only its [names are kept](super::kept_names). New and recalled files can be anywhere,
-//! so the pages are fetched in a cycle, more slowly with each round.
+//! The listing brings the delegation on the directory's entries, unless a change is pending. Then
+//! the [dentry cache](super::dentries) cannot tell where to continue, and only the
+//! [names are kept](super::kept_names). New and recalled files can be anywhere, so the pages are
+//! fetched in a cycle, more slowly with each round.
 
 use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::namespace::DirectoryEntry;
@@ -25,7 +26,7 @@ struct Cursor {
 pub(crate) struct NamePrefetch(Lru<InodeId, Cursor>);
 
 impl NamePrefetch {
-    /// Called when the leader has found a file for a lookup. Returns the page to fetch, if any.
+    /// Called when the leader has answered a lookup. Returns the page to fetch, if any.
     pub(crate) fn on_miss(&mut self, directory: InodeId) -> Option<Cookie> {
         if self.0.len() > DIRECTORIES_MAX {
             self.0.pop_oldest();

@@ -3,7 +3,11 @@
 //! A change is *shared* if another session has used the directory since the previous change, or had
 //! to be recalled for it. After a few of those the directory is *busy*, until there has been none
 //! for [`limits::CONTENDED_TIME`]. Sessions then get a
-//! [search delegation](dfs_proto::wire::internal::search) on it, and none on its entries.
+//! [search delegation](dfs_proto::wire::internal::search) on it.
+//!
+//! Only *readers* keep their cached entries, which are then recalled one by one. A writer loses all
+//! of them to the next change by another, because its recalls are slow: they find the directory
+//! locked in its kernel.
 //!
 //! The leader does not see a session that only searches. So the state ends even if one writer goes
 //! on, which then gets its caches back unless the others return.
@@ -20,12 +24,15 @@ use dfs_proto::types::{InodeId, SessionId};
 const UNDISTURBED_CHANGES: u8 = 4;
 /// Further directories do not become busy.
 const CHANGED_DIRECTORIES_MAX: usize = 1 << 14;
+/// With more writers than this, every session counts as one.
+const WRITERS_MAX: usize = 32;
 
 #[derive(Debug)]
 struct Directory {
     shared_changes: u32,
     /// When the last shared change was applied, or else the first change.
     changed: Time,
+    writers: Vec<SessionId>,
     last_writer: SessionId,
     /// Whether another session has asked about it since the last change.
     has_reader: bool,
@@ -46,6 +53,12 @@ pub struct BusyDirectories(BTreeMap<InodeId, Directory>);
 impl BusyDirectories {
     pub fn is_busy(&self, directory: InodeId) -> bool {
         self.0.get(&directory).is_some_and(Directory::is_busy)
+    }
+
+    /// Whether the directory is busy, and the session is one of those that have changed it.
+    pub fn is_writer(&self, session: SessionId, directory: InodeId) -> bool {
+        let busy = self.0.get(&directory).filter(|it| it.is_busy());
+        busy.is_some_and(|it| it.writers.len() > WRITERS_MAX || it.writers.contains(&session))
     }
 
     /// Whether sessions take turns changing the directory. One that got the write delegation would
@@ -72,10 +85,14 @@ impl BusyDirectories {
         let directory = self.0.entry(ino).or_insert(Directory {
             shared_changes: 0,
             changed: now,
+            writers: Vec::new(),
             last_writer: session,
             has_reader: false,
             alternation: 0,
         });
+        if directory.writers.len() <= WRITERS_MAX && !directory.writers.contains(&session) {
+            directory.writers.push(session);
+        }
 
         let had_reader = std::mem::take(&mut directory.has_reader);
         let is_new_writer = std::mem::replace(&mut directory.last_writer, session) != session;
@@ -152,6 +169,19 @@ mod tests {
             directories.on_entries_changed(NOW, B, INO, false);
         }
         assert!(!directories.has_alternating_writers(INO));
+    }
+
+    #[test]
+    fn every_session_counts_as_one_of_too_many_writers() {
+        let mut directories = BusyDirectories::default();
+        make_busy(&mut directories, INO);
+        assert!(directories.is_writer(A, INO));
+
+        for other in 0..WRITERS_MAX as u64 {
+            assert!(!directories.is_writer(B, INO));
+            directories.on_entries_changed(NOW, SessionId(100 + other), INO, false);
+        }
+        assert!(directories.is_writer(B, INO));
     }
 
     #[test]

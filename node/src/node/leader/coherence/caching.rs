@@ -601,8 +601,8 @@ impl Caching {
 
     /// Tries to grant a read delegation. Grants nothing if the inode is about to change or be
     /// freed, is a [contended](super::contention) file, is write-delegated to another session, or
-    /// is being recalled from this session. The entries of a [busy](super::busy_directories)
-    /// directory are not delegated. Contention does not affect the holder of the write delegation.
+    /// is being recalled from this session. A [busy](super::busy_directories) directory gets
+    /// fewer rights. Contention does not affect the holder of the write delegation.
     fn grant(
         &mut self,
         namespace: &Namespace,
@@ -618,13 +618,29 @@ impl Caching {
                 Some(writer) => writer == session,
                 None if self.reaping.denies_delegation(namespace, ino) => false,
                 None if self.busy.is_busy(ino) => {
-                    rights = rights.without(Delegation::NAMES.with(Delegation::FILES));
+                    rights = self.rights_in_busy_directory(session, ino, rights);
                     true
                 }
                 None => !recalls.contention.is_contended(ino) || namespace.is_directory(ino),
             };
         (accepts_grants && self.delegations.grant(session, ino, rights))
             .then_some(Grant { ino, rights })
+    }
+
+    /// Only a reader that lists a busy directory may begin to cache its entries. A lookup is not
+    /// enough, because Linux makes one before each change.
+    fn rights_in_busy_directory(
+        &self,
+        session: SessionId,
+        ino: InodeId,
+        rights: Delegation,
+    ) -> Delegation {
+        let is_listing = rights.contains(Delegation::NAMES.with(Delegation::READ));
+        let has_names = self.delegations.held(session, ino).contains(Delegation::NAMES);
+        match has_names || is_listing && !self.busy.is_writer(session, ino) {
+            true => rights.without(Delegation::FILES),
+            false => rights.without(Delegation::FILES.with(Delegation::NAMES)),
+        }
     }
 
     /// Like [`Self::grant`], for a reply that contains the inode's attributes. On a busy directory,

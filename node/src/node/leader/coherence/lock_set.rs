@@ -224,13 +224,12 @@ impl LockSet {
             recalls.extend(
                 writer.map(|writer| (writer, Recall::Inode { ino, keep: Delegation::NONE })),
             );
-            let is_busy = busy.is_busy(ino);
             for (other, mut held) in delegations
                 .sessions_with(ino)
                 .filter(|&(other, _)| other != session && Some(other) != writer)
             {
                 // More changes will follow, so one recall is cheaper than one for each entry.
-                if is_busy {
+                if busy.is_writer(other, ino) {
                     held.name_recalls = limits::NAME_RECALLS_MAX;
                 }
                 self.add_conflicts_of(other, held, ino, retained, invalidated, &mut recalls);
