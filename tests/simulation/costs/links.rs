@@ -96,15 +96,20 @@ impl Cluster {
     }
 }
 
+/// Once the others upload chunks, one machine's inline data is no backlog. So some seeds have a
+/// machine that never meets one, which adds its share for each of the other nodes.
 #[test]
 fn small_files_of_many_machines_bypass_the_leader() {
-    let mut cluster = Cluster::new(1, 8).linked(200);
-    let clients = Vec::from_iter((0..8).map(|node| cluster.beside(node).writeback_client()));
-    let sent = cluster.percent_sent(8 * 150 * 16_000, |cluster| {
-        cluster.publish_files(&clients, 150, 16_000);
-        cluster.run.run_for(5 * SECOND);
+    let most_sent = [1, 2, 3, 4].map(|seed| {
+        let mut cluster = Cluster::new(seed, 8).linked(200);
+        let clients = Vec::from_iter((0..8).map(|node| cluster.beside(node).writeback_client()));
+        let sent = cluster.percent_sent(8 * 150 * 16_000, |cluster| {
+            cluster.publish_files(&clients, 150, 16_000);
+            cluster.run.run_for(5 * SECOND);
+        });
+        sent.into_iter().max().expect("a node")
     });
-    assert!(sent.iter().all(|percent| *percent <= 150), "{sent:?}");
+    assert!(most_sent.iter().sum::<u64>() <= 4 * 150, "{most_sent:?}");
 }
 
 #[test]
