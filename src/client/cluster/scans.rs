@@ -26,11 +26,13 @@ impl Cluster {
             }
             (&Query::Lookup { parent, .. }, QueryReply::Attributes(found)) => {
                 let delegations = &self.cache.delegations;
-                // Skip directories that other sessions are changing. Each such change recalls this
-                // session's `READ` delegation on the directory.
-                if delegations.allows_prefetch()
+                // Skip directories that other sessions are changing, which recalls `READ`. But
+                // under a search delegation, a mere reader keeps the names that it has prefetched.
+                let is_stable = delegations.is_valid(self.io.now, parent, Delegation::READ)
+                    || delegations.search.is_reader_of(parent);
+                if is_stable
+                    && delegations.allows_prefetch()
                     && !self.covering.wanted.contains(&parent)
-                    && delegations.is_valid(self.io.now, parent, Delegation::READ)
                     && let Some(after) = self.scans.on_miss(parent, found.ino)
                 {
                     self.prefetch_listing(parent, after);
