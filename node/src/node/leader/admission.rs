@@ -269,6 +269,11 @@ impl Admission {
             if lock_set.acquires.iter().any(is_refused) {
                 return Decision::DenyDelegation;
             }
+            let dismisses =
+                |ino: &InodeId| self.caching.dismiss_other_writers(io, id.session, *ino);
+            if lock_set.acquires.iter().any(dismisses) {
+                return Decision::DenyDelegation;
+            }
 
             let queue = &mut self.caching.queue;
             if queue.waits_for_hold(io.now, id, &lock_set) {
@@ -528,6 +533,7 @@ impl Admission {
         queue.is_changed_by_other(session, ino)
             || queue.recalls.is_write_recalled(session, ino)
             || self.caching.busy.has_alternating_writers(ino)
+            || self.caching.awaits_searcher(io.now, session, ino)
             || self.is_in_busy_subtree(io, namespace, ino)
             || self.is_on_others_path(io, namespace, session, ino)
             || !namespace.quota_allows_delegation(session, ino)

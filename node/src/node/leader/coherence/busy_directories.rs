@@ -106,6 +106,10 @@ impl BusyDirectories {
         };
     }
 
+    pub fn forget_other_writers(&mut self, session: SessionId, directory: InodeId) {
+        self.0.entry(directory).and_modify(|it| it.writers.retain(|writer| *writer == session));
+    }
+
     /// Forgets the directories without recent shared changes. Returns those that were busy.
     pub fn take_quiet(&mut self, now: Time) -> Vec<InodeId> {
         let mut were_busy = Vec::new();

@@ -218,23 +218,55 @@ impl Caching {
         true
     }
 
-    /// Recalls the search delegations on the directories that are no longer busy, so that their
-    /// times are exact again.
-    fn recall_search(&mut self, now: Time) {
+    /// Recalls the search delegations on the directory from the sessions that match. Returns
+    /// whether there were any.
+    fn recall_search(
+        &mut self,
+        now: Time,
+        ino: InodeId,
+        matches: impl Fn(&BusyDirectories, SessionId) -> bool,
+    ) -> bool {
         let keep = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
         let keep = keep.with(Delegation::WRITE);
-        let mut items = Vec::new();
-        for ino in self.busy.take_quiet(now) {
-            let holders = self.delegations.sessions_with(ino);
-            let searchers = holders.filter(|(_, held)| held.rights.contains(SEARCH_DELEGATION));
-            items.extend(searchers.map(|(session, _)| (session, Recall::Inode { ino, keep })));
+        let searchers = self.searchers(ino).filter(|session| matches(&self.busy, *session));
+        let items = Vec::from_iter(searchers.map(|session| (session, Recall::Inode { ino, keep })));
+        if items.is_empty() {
+            return false;
         }
 
-        if !items.is_empty() {
-            // No read has this number, so nothing waits for these recalls.
-            let nobody = Waiter::Read(self.queue.recalls.next_number());
-            self.queue.recalls.request(now, nobody, items);
+        // No read has this number, so nothing waits for these recalls.
+        let nobody = Waiter::Read(self.queue.recalls.next_number());
+        self.queue.recalls.request(now, nobody, items);
+        true
+    }
+
+    fn searchers(&self, ino: InodeId) -> impl Iterator<Item = SessionId> {
+        let holders = self.delegations.sessions_with(ino);
+        holders.filter(|(_, held)| held.rights.contains(SEARCH_DELEGATION)).map(|(id, _)| id)
+    }
+
+    /// Called when `session` asks for a write delegation. Recalls the search delegations of the
+    /// directory's other writers, and returns whether there were any. The request must then be
+    /// refused: they may have stopped because they have vanished, and nobody should wait for that.
+    pub fn dismiss_other_writers(&mut self, io: &mut Io, session: SessionId, ino: InodeId) -> bool {
+        let is_other_writer =
+            |busy: &BusyDirectories, other| other != session && busy.is_writer(other, ino);
+        if !self.busy.is_busy(ino) || !self.recall_search(io.now, ino, is_other_writer) {
+            return false;
         }
+
+        self.busy.forget_other_writers(session, ino);
+        self.send_recalls(io);
+        true
+    }
+
+    /// Whether another session has yet to give up its search delegation, as it was asked to.
+    pub fn awaits_searcher(&self, now: Time, session: SessionId, ino: InodeId) -> bool {
+        self.searchers(ino).any(|other| {
+            other != session
+                && self.queue.recalls.is_recalled(other, ino, SEARCH_DELEGATION)
+                && !self.leases.is_expired(now, other)
+        })
     }
 
     /// Whether a session has yet to acknowledge a recall of the inode, and to report its open.
@@ -334,7 +366,10 @@ impl Caching {
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.contention.expire(now);
         if io.sharing_bug != Some(SharingBug::SearchNeverEnds) {
-            self.recall_search(now);
+            // The times of these directories must be exact again.
+            for ino in self.busy.take_quiet(now) {
+                self.recall_search(now, ino, |_, _| true);
+            }
         }
         self.queue.holds.expire(now);
         self.covered_files.expire_pages(now);
