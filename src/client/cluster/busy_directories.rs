@@ -6,9 +6,11 @@
 //! last known values instead, Python's imports, `make` and Perl's `File::Find` would miss entries.
 //!
 //! The leader grants a read delegation with any query, unless a change is pending. So the session
-//! asks again in two cases:
+//! asks again in three cases:
 //!
 //! - The directory was opened. Programs such as `tar` compare its times before and after they read.
+//! - The session only reads, and has found a new file. That may be the marker that it has been
+//!   waiting for, before it copies the finished directory.
 //! - The session only reads, and has not asked for a while. Snakemake fails a job whose input seems
 //!   newer than its output. Writers do not ask, because the others would have to recall them.
 
@@ -94,15 +96,20 @@ impl Cluster {
         }
     }
 
-    /// Lists a page of a busy directory after many lookups there. A writer does not, because every
-    /// unlink and rename would then have to recall the file from all the others.
-    pub(super) fn prefetch_names(&mut self, Completed { purpose, body, result, .. }: &Completed) {
+    /// Observes the replies to a reader of a busy directory, and lists a page after many lookups. A
+    /// writer does not, because every unlink and rename would then have to recall the file from all
+    /// the others.
+    pub(super) fn follow_reader(&mut self, Completed { purpose, body, result, .. }: &Completed) {
         let (Body::Plain(Request::Query(query)), Ok(Response::QueryReply { answer, .. })) =
             (body, result)
         else {
             return;
         };
         let cache = &mut self.cache;
+        if let (Query::Lookup { parent, .. }, QueryReply::Attributes(found)) = (query, answer) {
+            cache.delegations.search.on_found(self.io.now, *parent, found.ctime);
+        }
+
         match (query, answer) {
             (&Query::Lookup { parent, .. }, _)
                 if cache.delegations.search.is_reader_of(parent)

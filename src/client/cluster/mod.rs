@@ -291,7 +291,7 @@ impl Cluster {
             _ => {}
         }
         self.charge_prefetched_listing(completed);
-        self.prefetch_names(completed);
+        self.follow_reader(completed);
         self.update_pages(completed);
         self.follow_scan(completed);
         self.settle_data_request(completed);

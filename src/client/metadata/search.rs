@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dfs_proto::internal::IdMap;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, InodeId};
+use dfs_proto::types::{Attributes, InodeId, Timestamp};
 
 use super::xattrs::{CachedXattrs, is_cacheable_acl};
 
@@ -18,9 +18,9 @@ pub(crate) struct Permissions {
 #[derive(Debug, Default)]
 struct Directory {
     permissions: Option<Permissions>,
-    /// When it was last opened without exact attributes, and when the latest request was sent that
-    /// has returned its attributes.
-    opened: Time,
+    /// When exact attributes were last called for, as by an open, and when the latest request was
+    /// sent that has returned its attributes.
+    wanted: Time,
     queried: Time,
     /// Whether this session has changed its entries under the delegation.
     is_writer: bool,
@@ -53,13 +53,13 @@ impl SearchCache {
     }
 
     pub(super) fn begin(&mut self, directory: InodeId) {
-        let new = || Directory { opened: self.other_opened, ..Directory::default() };
+        let new = || Directory { wanted: self.other_opened, ..Directory::default() };
         self.directories.entry(directory).or_insert_with(new);
     }
 
     pub(super) fn end(&mut self, directory: InodeId) {
         let Some(ended) = self.directories.remove(&directory) else { return };
-        self.other_opened = self.other_opened.max(ended.opened);
+        self.other_opened = self.other_opened.max(ended.wanted);
     }
 
     // --- permissions
@@ -97,8 +97,17 @@ impl SearchCache {
 
     pub(crate) fn on_opened(&mut self, now: Time, directory: InodeId) {
         match self.directories.get_mut(&directory) {
-            Some(directory) => directory.opened = now,
+            Some(directory) => directory.wanted = now,
             None => self.other_opened = now,
+        }
+    }
+
+    /// Called when the leader has found a file with this `ctime` for a lookup.
+    pub(crate) fn on_found(&mut self, now: Time, directory: InodeId, ctime: Timestamp) {
+        let Some(directory) = self.directories.get_mut(&directory) else { return };
+        let is_new = directory.permissions.as_ref().is_some_and(|it| it.attributes.ctime < ctime);
+        if is_new && !directory.is_writer {
+            directory.wanted = now;
         }
     }
 
@@ -110,11 +119,11 @@ impl SearchCache {
         }
     }
 
-    /// Whether the directory was opened since the leader was last asked, or that was before
+    /// Whether exact attributes were called for since the leader was last asked, or that was before
     /// `oldest` and the session only reads.
     pub(crate) fn needs_refresh(&self, directory: InodeId, oldest: Time) -> bool {
         let directory = self.directories.get(&directory);
-        directory.is_none_or(|it| it.queried < it.opened || it.queried < oldest && !it.is_writer)
+        directory.is_none_or(|it| it.queried < it.wanted || it.queried < oldest && !it.is_writer)
     }
 }
 

@@ -233,6 +233,78 @@ fn writers_of_a_shared_directory_send_nothing_to_each_other() {
     }
 }
 
+/// A job that waits for a marker may copy the directory next.
+#[test]
+fn directory_is_exact_for_a_reader_that_has_found_its_marker() {
+    for pause in (1..40).step_by(3).map(millis) {
+        let mut site = Site::new(3, millis(2), Some(NEW_LINUX), 0);
+        let links = Rc::new(Cell::new(None));
+        let seen = links.clone();
+        let _poller = site.repeat(2, pause, async move |kernel, _| {
+            if kernel.walk(ROOT, &[name("out"), name("DONE")]).await.is_ok() {
+                let directory = kernel.getattr(shared_directory(kernel).await).await;
+                seen.set(seen.get().or(Some(directory.expect("a directory").links)));
+            }
+        });
+
+        let writers = [0, 1].map(|mount| site.writer(mount, millis(1)));
+        site.wait_for_steps(&writers[0], 30);
+        drop(writers);
+        site.cluster.run.run_for(SECOND / 20);
+        site.program(0, async |kernel| {
+            kernel.make(shared_directory(kernel).await, &name("DONE"), NewKind::File).await;
+        });
+        site.cluster.run.run_for(2 * SECOND);
+        assert_eq!(links.get(), Some(2), "with a pause of {pause:?}");
+    }
+}
+
+/// The last writer wants the write delegation, which conflicts with the others' search delegations.
+#[test]
+fn vanished_writer_does_not_delay_the_last_one() {
+    // After a pause, the directory is quiet and those delegations are being recalled.
+    for pause in [0, 3 * SECOND / 2] {
+        let mut site = Site::new(2, millis(2), Some(NEW_LINUX), 0);
+        let [first, vanishing] = [0, 1].map(|mount| site.writer(mount, millis(1)));
+        site.wait_for_steps(&vanishing, 100);
+        site.cluster.run.world.pause(site.mounts[1]);
+        drop(first);
+        site.cluster.run.run_for(pause + SECOND / 20);
+
+        let last = site.repeat(0, millis(1), async |kernel, number| {
+            let directory = shared_directory(kernel).await;
+            kernel.make(directory, &name(&format!("last{number}")), NewKind::File).await;
+        });
+        for _ in 0..60 {
+            let steps = last.steps();
+            site.cluster.run.run_for(SECOND / 10);
+            assert!(last.steps() > steps, "it has stopped after {steps} files");
+        }
+
+        let requests = site.requests(0, |site| site.wait_for_steps(&last, last.steps() + 1000));
+        assert!(requests < 500, "it has not got the directory: {requests} requests");
+    }
+}
+
+/// Loaders look for optional files, such as a label beside each sample.
+#[test]
+fn reader_of_a_growing_directory_caches_missing_names() {
+    for writers in [1, 2] {
+        let mut site = Site::new(writers + 1, millis(2), Some(NEW_LINUX), OLD_FILES);
+        let programs = Vec::from_iter((0..writers).map(|mount| site.writer(mount, millis(50))));
+        site.wait_for_steps(&programs[0], 10);
+
+        let requests = site.requests(writers, |site| {
+            let reader = site.repeat(writers, millis(1), async |kernel, number| {
+                let path = [name("out"), name(&format!("{number}.label"))];
+                assert_eq!(kernel.walk(ROOT, &path).await, Err(Status::NotFound));
+            });
+            site.wait_for_steps(&reader, 1000);
+        });
+        assert!(requests <= 500, "{requests} requests for 1,000 names, beside {writers} writers");
+    }
+}
+
 #[test]
 fn waiting_for_a_marker_costs_the_writer_a_few_requests_per_check() {
     let mut site = Site::new(2, millis(2), Some(NEW_LINUX), 0);
