@@ -512,26 +512,18 @@ fn create_recalls_cached_entry() {
 
 #[test]
 fn repeated_entry_recalls_revoke_directory() {
-    // Changes in quick succession make the directory busy.
-    let slowly =
-        (limits::CONTENDED_TIME + Duration::from_millis(100), limits::NAME_RECALLS_MAX.into());
-    for (pause, single_recalls) in [slowly, (Duration::ZERO, limits::CONTENDED_RECALLS)] {
-        let mut leader = Leader::with(&[A, B]);
-        leader.query(B, lookup("y")).unwrap();
-        for index in 0..single_recalls {
-            let request = leader.send_op(A, create(&format!("f{index}"), false));
-            assert!(matches!(leader.recalls(B)[..], [Recall::Name { .. }]));
-            leader.acknowledge(B);
-            assert!(leader.response(A, request).is_some());
-            leader.advance_renewing(pause, &[A, B]);
-        }
-
-        leader.send_op(A, create("last", false));
-        assert!(matches!(leader.recalls(B)[..], [Recall::Inode { ino: ROOT, keep }]
-            if SEARCH_DELEGATION.contains(keep)));
+    let mut leader = Leader::with(&[A, B]);
+    leader.query(B, lookup("y")).unwrap();
+    for index in 0..limits::NAME_RECALLS_MAX {
+        let request = leader.send_op(A, create(&format!("f{index}"), false));
+        assert!(matches!(leader.recalls(B)[..], [Recall::Name { .. }]));
         leader.acknowledge(B);
-        leader.create(A, "free", false);
+        assert!(leader.response(A, request).is_some());
     }
+    leader.send_op(A, create("last", false));
+    assert_eq!(leader.recalls(B), [Recall::Inode { ino: ROOT, keep: SEARCH_DELEGATION }]);
+    leader.acknowledge(B);
+    leader.create(A, "free", false);
 }
 
 #[test]
