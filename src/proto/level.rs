@@ -129,7 +129,8 @@ impl Level {
     ///   The leader tells a save which directories are forks, and a client which inodes its rename
     ///   or removal has changed. A store claim can be exclusive.
     /// - 31: a busy directory has search delegations. A rename or `rmdir` can name the commit or
-    ///   journal entry that it depends on.
+    ///   journal entry that it depends on. A write delegation records whether paths through its
+    ///   directory stay open.
     pub const OWN: Level = Level(31);
 
     /// Returns the level with this number, or [`Level::FIRST`] if the number is lower.

@@ -24,4 +24,8 @@ pub enum SharingBug {
     OwnChmodIgnored,
     /// A client sends a rename or `rmdir` early, but without its dependency.
     DependencyOmitted,
+    /// The leader assumes that a silent holder has removed no subdirectory.
+    RemovalsOverlooked,
+    /// A client buffers changes of an acquired directory's permissions.
+    PermissionsBuffered,
 }

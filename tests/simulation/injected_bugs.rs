@@ -21,6 +21,7 @@ use crate::scenarios::failover::read_from_deposed_leader;
 use crate::scenarios::forks::fork_busy_directory;
 use crate::scenarios::kept_pages::change_metadata_of_cached_file;
 use crate::scenarios::locks::contend_for_locks;
+use crate::scenarios::open_paths::vanish_in_a_shared_tree;
 use crate::scenarios::page_cache::ranks::{Trouble, update_array};
 use crate::scenarios::pipelined::{publish_files, remove_trees};
 use crate::scenarios::power_loss::partition_leader_and_client;
@@ -328,7 +329,11 @@ fn injected_search_outlives_chmod() {
 
 #[test]
 fn injected_search_outlives_acquire() {
-    assert_search_bug_caught(SharingBug::SearchOutlivesAcquire, 0, &["stale permissions"]);
+    assert_search_bug_caught(
+        SharingBug::SearchOutlivesAcquire,
+        61,
+        &["approximate despite TimesSet"],
+    );
 }
 
 #[test]
@@ -377,4 +382,16 @@ fn injected_dependency_omitted() {
 
     let run = |seed, bug| catch_panic(|| remove_trees(seed, Some(bug)));
     assert_caught(run, SharingBug::DependencyOmitted, 0, &["empty directory: NotEmpty"]);
+}
+
+#[test]
+fn injected_removals_overlooked() {
+    let run = |seed, bug| catch_panic(|| vanish_in_a_shared_tree(seed, Some(bug)));
+    assert_caught(run, SharingBug::RemovalsOverlooked, 0, &["finds a removed directory"]);
+}
+
+#[test]
+fn injected_permissions_buffered() {
+    let run = |seed, bug| catch_panic(|| vanish_in_a_shared_tree(seed, Some(bug)));
+    assert_caught(run, SharingBug::PermissionsBuffered, 13, &["stale permissions"]);
 }

@@ -8,6 +8,7 @@ use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ROOT, SessionId, Timestamp};
+use dfs_proto::wire::internal::open_paths::OPEN_PATHS_SINCE;
 use dfs_proto::wire::namespace::{Op, OpReply};
 
 use super::command::{Command, LogEntry};
@@ -73,7 +74,11 @@ impl Namespace {
             Command::Resume(Needs((session, index))) => self.resume_session(*session, *index),
             Command::Request { session, number, answered_below, oldest_open_upload, op } => {
                 self.record_progress(*session, answered_below.0, *oldest_open_upload)?;
-                self.request(*session, number.0, op, now)
+                let result = self.request(*session, number.0, op, now);
+                if entry.level >= OPEN_PATHS_SINCE && result.is_ok() {
+                    self.record_open_paths(*session, op);
+                }
+                result
             }
             Command::Progress { session, answered_below, oldest_open_upload } => {
                 self.record_progress(*session, answered_below.0, *oldest_open_upload)

@@ -30,7 +30,8 @@ pub struct LogEntry {
     pub time: Timestamp,
     pub command: Command,
     /// The protocol level of the entry's encoding. An entry proposed during a level change may
-    /// follow that change in the log and still use the old level.
+    /// follow that change in the log and still use the old level. So does an older client's request
+    /// for write delegations, because the level says which rules their holder keeps.
     #[serde(skip)]
     pub level: Level,
 }

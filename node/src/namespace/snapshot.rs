@@ -40,7 +40,7 @@ enum Row {
     Chunk(ChunkHash, ChunkRecord),
     Session(SessionId, Session),
     Outcome(SessionId, u64, Box<Outcome>),
-    Writer(InodeId, SessionId, Since<16, InodeId>),
+    Writer(InodeId, SessionId, Since<16, InodeId>, Since<31, bool>),
     /// The state hash of the namespace that the other rows describe. Always the last row of the
     /// stream, although not the last variant here.
     End(u64),
@@ -80,8 +80,8 @@ fn row_of(key: Key, record: Record) -> Row {
         (Key::Chunk(hash), Record::Chunk(chunk)) => Row::Chunk(hash, chunk),
         (Key::Session(id), Record::Session(session)) => Row::Session(id, session),
         (Key::Outcome(id, number), Record::Outcome(outcome)) => Row::Outcome(id, number, outcome),
-        (Key::Writer(ino), Record::Writer(Writer { session, quota })) => {
-            Row::Writer(ino, session, Since(quota))
+        (Key::Writer(ino), Record::Writer(Writer { session, quota, keeps_paths_open })) => {
+            Row::Writer(ino, session, Since(quota), Since(keeps_paths_open))
         }
         (Key::Credit(id, quota), Record::Credit(credit)) => Row::Credit(Needs((id, quota, credit))),
         (Key::Revocation(id, ino), Record::Revocation(record)) => {
@@ -235,8 +235,9 @@ impl SnapshotLoader {
             Row::Outcome(id, number, outcome) => {
                 store.put(Key::Outcome(id, number), Some(Record::Outcome(outcome)))
             }
-            Row::Writer(ino, session, Since(quota)) => {
-                store.put(Key::Writer(ino), Some(Record::Writer(Writer { session, quota })))
+            Row::Writer(ino, session, Since(quota), Since(keeps_paths_open)) => {
+                let writer = Writer { session, quota, keeps_paths_open };
+                store.put(Key::Writer(ino), Some(Record::Writer(writer)))
             }
             Row::Xattr { ino, name, value } => store.put_xattr(ino, &name, Some(&value)),
             Row::Credit(Needs((id, quota, credit))) => store.put_credit(id, quota, Some(credit)),

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::message::Response;
@@ -11,7 +12,9 @@ use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{Op, QueryReply};
 
 use super::journal::local::may_change;
-use super::journal::local_attributes::{can_journal_attributes, can_journal_xattr};
+use super::journal::local_attributes::{
+    can_journal_attributes, can_journal_xattr, changes_directory_permissions,
+};
 use crate::calls::Calls;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
@@ -77,14 +80,17 @@ impl Calls {
             };
             let is_directory = attrs.kind == FileKind::Directory;
             let is_suitable = match op {
-                Op::SetAttributes { .. } => can_journal_attributes(attrs),
+                Op::SetAttributes { set, .. } => {
+                    can_journal_attributes(attrs) && !changes_directory_permissions(attrs, set)
+                }
+                Op::SetXattr { name, .. } if is_directory && name.as_bytes() == ACCESS_ACL => false,
                 Op::SetXattr { name, value, .. } => {
                     attrs.xattrs.is_plain()
                         && can_journal_xattr(cluster, attrs, name.as_bytes(), value)
                 }
-                // Only the leader moves a directory to another parent.
+                // The rename of a directory waits for the leader anyway.
                 Op::Rename { from_parent, to_parent, .. } if is_directory => {
-                    from_parent == to_parent || [from_parent, to_parent].contains(&ino)
+                    [from_parent, to_parent].contains(&ino)
                 }
                 _ => is_directory || attrs.links == 1 || !is_old_cluster,
             };

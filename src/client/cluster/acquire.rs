@@ -25,11 +25,6 @@ const CHILDREN_SEARCHED_MAX: usize = 1 << 10;
 /// If listing order predicts at most this many inodes, the changed file's siblings (the files in
 /// the same directory) are requested too, in the same request.
 const SHORT_PREDICTION_MAX: usize = 4;
-/// A directory's siblings are requested speculatively once the session holds delegations on at
-/// least `DELEGATED_SIBLINGS_MIN` of them, and on at least one in `DIRECTORIES_PER_MISS`. The
-/// second constant also limits how many are requested at a time.
-const DELEGATED_SIBLINGS_MIN: usize = 4;
-const DIRECTORIES_PER_MISS: usize = 8;
 
 impl Cluster {
     /// Whether the session may request a write delegation on the inode now.
@@ -119,58 +114,21 @@ impl Cluster {
         let Some(&ino) = wanted.last() else { return };
         let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(directory);
         self.begin_acquisitions(&wanted);
+        self.policy.speculation.on_traversed(self.io.now, ino, &self.cache.listings);
         let mut next = self.begin_predicted(directory, ino);
         let tokens = self.policy.siblings.on_miss(self.io.now);
-        let mut sibling_directories = Vec::new();
         // `tokens` is the number of siblings that may be requested. Skip them if many inodes were
         // predicted, because the application is then following the listing order.
         if tokens > 0 && next.len() <= SHORT_PREDICTION_MAX {
             self.cache.delegation_prefetch.requests_in_flight -= usize::from(!next.is_empty());
             wanted.append(&mut next);
             let room = limits::ACQUIRED_INODES_MAX - wanted.len();
-            let siblings = self.begin_siblings(directory, ino, tokens.min(room));
-            if !siblings.is_empty() && self.policy.directories.contains(directory) {
-                sibling_directories =
-                    self.begin_sibling_directories(directory, tokens - siblings.len());
-            }
-            wanted.extend(siblings);
+            wanted.extend(self.begin_siblings(directory, ino, tokens.min(room)));
         }
-        // Request `sibling_directories` and `next` separately from `wanted`, so that the waiting
-        // call is not delayed by recalls of those inodes.
-        for inos in
-            [&wanted[..]].into_iter().chain(sibling_directories.chunks(limits::ACQUIRED_INODES_MAX))
-        {
-            self.cache.delegation_prefetch.requests_in_flight += 1;
-            self.send_acquire(inos.to_vec());
-        }
+        // Separate requests, so that the waiting call is not delayed by the recalls for `next`.
+        self.cache.delegation_prefetch.requests_in_flight += 1;
+        self.send_acquire(wanted);
         self.send_acquire(next);
-    }
-
-    /// If the session is changing many sibling directories of `directory`, picks more of them and
-    /// their files. Marks up to `count` inodes as requested and returns them for the caller to
-    /// send.
-    fn begin_sibling_directories(&mut self, directory: InodeId, count: usize) -> Vec<InodeId> {
-        let parent = self.cache.delegations.cached_attributes(directory).map(|attrs| attrs.parent);
-        let mut others =
-            self.cached_children(parent.unwrap_or_default(), limits::READDIR_ENTRIES_MAX);
-        let held = others.iter().filter(|other| self.cache.delegated_dirs.contains(**other));
-        let mut inos = Vec::new();
-        if held.count() < DELEGATED_SIBLINGS_MIN.max(others.len() / DIRECTORIES_PER_MISS) {
-            return inos;
-        }
-        // Pick only directories whose complete listing is still cached. A change by another session
-        // would have invalidated the listing.
-        others.retain(|&other| {
-            self.cache.dentries.is_complete(other) && self.may_speculate(other, None)
-        });
-        others.truncate(DIRECTORIES_PER_MISS.min(count / limits::ACQUIRED_INODES_MAX));
-        self.policy.siblings.on_requested(&others);
-        self.begin_acquisitions(&others);
-        for other in others {
-            inos.push(other);
-            inos.extend(self.begin_siblings(other, other, limits::ACQUIRED_INODES_MAX - 1));
-        }
-        inos
     }
 
     /// The first inodes in the directory's cached listing.
@@ -229,11 +187,12 @@ impl Cluster {
             && entries.is_some_and(|entries| entries <= CHILDREN_SEARCHED_MAX)
         {
             let children = self.cache.delegated_dirs.children(directory).into_iter();
-            self.cache.listings.add(
-                directory,
-                true,
-                children.map(|ino| (ino, ListedKind::Other)).collect(),
-            );
+            let kind = |ino| match self.cache.delegated_dirs.has_file(directory, ino) {
+                true => ListedKind::Other,
+                false => ListedKind::Directory,
+            };
+            let children = children.map(|ino| (ino, kind(ino))).collect();
+            self.cache.listings.add(directory, true, children);
             next = self.next_after(ino);
         }
         if !next.is_empty() {
@@ -253,7 +212,11 @@ impl Cluster {
                 && (!self.is_directory(next) || self.cache.dentries.is_complete(next))
         };
         let count = self.cache.delegation_prefetch.count(limits::ACQUIRED_INODES_MAX);
-        distinct(self.cache.listings.after(ino, None).filter(is_candidate).take(count))
+        let listings = &self.cache.listings;
+        match self.policy.speculation.tree.and_then(|top| listings.after_in_tree(top, ino)) {
+            Some(following) => distinct(following.filter(is_candidate).take(count)),
+            None => distinct(listings.files_after(ino).filter(is_candidate).take(count)),
+        }
     }
 
     /// Like [`Self::may_acquire`], for an inode that no call needs yet. Skips open files, which
@@ -321,6 +284,7 @@ impl Cluster {
     /// Records the use of a speculative delegation, and requests the next batch when it is due.
     pub(crate) fn on_changed_as_predicted(&mut self, ino: InodeId) {
         self.policy.siblings.on_changed(self.io.now, ino);
+        self.policy.speculation.on_changed(self.io.now, ino);
         if self.cache.delegation_prefetch.on_used(ino) {
             let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(ino);
             let next = self.begin_predicted(directory, ino);

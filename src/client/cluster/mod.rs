@@ -335,19 +335,11 @@ impl Cluster {
             self.policy.directories.on_changed_by_leader(self.io.now, directory);
             self.policy.accounts.on_remote_change(self.io.now, directory);
         }
-        match *op {
-            _ if !was_applied => {}
-            Op::Rmdir { parent, .. } => {
-                let attributes = self.cache.delegations.cached_attributes(parent);
-                let was_last = attributes.is_some_and(|it| it.links <= 2);
-                self.policy.accounts.on_subdirectory_removed(parent, was_last)
-            }
-            Op::Create { parent, .. }
-                if self.policy.accounts.is_worth_requesting(self.io.now, parent) =>
-            {
-                self.request_write(parent, FileKind::Directory)
-            }
-            _ => {}
+        if let Op::Create { parent, .. } = *op
+            && was_applied
+            && self.policy.accounts.is_worth_requesting(self.io.now, parent)
+        {
+            self.request_write(parent, FileKind::Directory);
         }
         unlinked
     }

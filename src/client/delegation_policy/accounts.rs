@@ -29,16 +29,6 @@ const DEBT_MAX: usize = 128 * CHANGE;
 const UNDISTURBED_REQUESTS: usize = 32;
 const DIRECTORIES_MAX: usize = 1024;
 
-/// What became of the last request for a write delegation.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Outcome {
-    #[default]
-    Other,
-    Refused,
-    /// The delegation was recalled after it had paid off, and no change has followed yet.
-    PaidOff,
-}
-
 /// The case for requesting a write delegation. It lapses after a pause of [`WINDOW`].
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
@@ -46,7 +36,8 @@ struct Demand {
     spent: usize,
     /// 0 unless the last request was in vain.
     price: usize,
-    outcome: Outcome,
+    /// The delegation was recalled after it had paid off, and no change has followed yet.
+    has_paid_off: bool,
     expires: Time,
 }
 
@@ -91,7 +82,7 @@ impl DirectoryAccounts {
 
     /// Whether the next create should wait to regain the write delegation.
     pub(crate) fn has_paid_off(&self, now: Time, directory: InodeId) -> bool {
-        self.demand(now, directory).outcome == Outcome::PaidOff
+        self.demand(now, directory).has_paid_off
     }
 
     pub(crate) fn is_shared(&self, directory: InodeId) -> bool {
@@ -128,9 +119,7 @@ impl DirectoryAccounts {
 
         let demand = self.renew_demand(now, directory);
         demand.spent += CHANGE;
-        if demand.outcome == Outcome::PaidOff {
-            demand.outcome = Outcome::Other;
-        }
+        demand.has_paid_off = false;
     }
 
     pub(crate) fn on_cached_lookup(&mut self, directory: InodeId) {
@@ -182,7 +171,7 @@ impl DirectoryAccounts {
 impl DirectoryAccounts {
     pub(crate) fn on_requested(&mut self, now: Time, directory: InodeId) {
         let demand = self.renew_demand(now, directory);
-        (demand.spent, demand.outcome) = (0, Outcome::Other);
+        (demand.spent, demand.has_paid_off) = (0, false);
     }
 
     pub(crate) fn on_granted(&mut self, directory: InodeId) {
@@ -192,51 +181,42 @@ impl DirectoryAccounts {
     }
 
     pub(crate) fn on_refused(&mut self, now: Time, directory: InodeId) {
-        self.raise_price(now, directory, PRICE_MIN, Outcome::Refused);
-    }
-
-    /// The leader refuses a directory whose subdirectories others use, so it may decide differently
-    /// once it has removed one of those for this session. If it has refused again and again, only
-    /// the last one makes a difference.
-    pub(crate) fn on_subdirectory_removed(&mut self, directory: InodeId, was_last: bool) {
-        if let Some(Account { demand, .. }) = self.accounts.get_mut(&directory)
-            && demand.outcome == Outcome::Refused
-            && (was_last || demand.price <= 2 * PRICE_MIN)
-        {
-            demand.spent = demand.spent.max(demand.price);
-        }
+        self.raise_price(now, directory, PRICE_MIN);
     }
 
     pub(crate) fn on_listing_failed(&mut self, now: Time, directory: InodeId) {
-        self.raise_price(now, directory, PRICE_MAX, Outcome::Other);
+        self.raise_price(now, directory, PRICE_MAX);
     }
 
     pub(crate) fn on_write_recalled(&mut self, now: Time, directory: InodeId) {
         self.account(directory).is_shared = true;
-        self.settle(now, directory, WRITE_RECALL, Outcome::PaidOff);
+        let has_paid_off = self.settle(now, directory, WRITE_RECALL);
+        self.renew_demand(now, directory).has_paid_off = has_paid_off;
     }
 
     /// Called when the session returns the delegation, so that the leader can make one of its
     /// changes.
     pub(crate) fn on_write_returned(&mut self, now: Time, directory: InodeId) {
-        self.settle(now, directory, WRITE_TRANSFER, Outcome::Other);
+        self.settle(now, directory, WRITE_TRANSFER);
     }
 
-    fn settle(&mut self, now: Time, directory: InodeId, cost: usize, if_paid: Outcome) {
+    /// Returns whether the delegation has saved its `cost`.
+    fn settle(&mut self, now: Time, directory: InodeId, cost: usize) -> bool {
         let savings = std::mem::take(&mut self.account(directory).savings);
         tracing::debug!(%directory, savings, cost, "a directory's write delegation ends");
 
         if savings < cost {
-            return self.raise_price(now, directory, cost - savings, Outcome::Other);
+            self.raise_price(now, directory, cost - savings);
+            return false;
         }
-        let demand = self.renew_demand(now, directory);
-        (demand.spent, demand.price, demand.outcome) = (0, 0, if_paid);
+        *self.renew_demand(now, directory) = Demand { expires: now + WINDOW, ..Demand::default() };
+        true
     }
 
-    fn raise_price(&mut self, now: Time, directory: InodeId, loss: usize, outcome: Outcome) {
+    fn raise_price(&mut self, now: Time, directory: InodeId, loss: usize) {
         let demand = self.renew_demand(now, directory);
         demand.price = (2 * demand.price).clamp(loss, PRICE_MAX);
-        (demand.spent, demand.outcome) = (0, outcome);
+        (demand.spent, demand.has_paid_off) = (0, false);
     }
 }
 
@@ -288,25 +268,6 @@ mod tests {
 
         hold_until_recalled(&mut accounts, 100);
         assert!(accounts.may_request(NOW, SHARED));
-    }
-
-    #[test]
-    fn removed_subdirectory_ends_the_wait_after_a_refusal() {
-        let mut accounts = DirectoryAccounts::default();
-        accounts.on_refused(NOW, SHARED);
-        accounts.on_listing_failed(NOW, QUIET);
-
-        for (directory, may_request) in [(SHARED, true), (QUIET, false)] {
-            assert!(!accounts.may_request(NOW, directory));
-            accounts.on_subdirectory_removed(directory, false);
-            assert_eq!(accounts.may_request(NOW, directory), may_request);
-        }
-
-        (0..2).for_each(|_| accounts.on_refused(NOW, SHARED));
-        for was_last in [false, true] {
-            accounts.on_subdirectory_removed(SHARED, was_last);
-            assert_eq!(accounts.may_request(NOW, SHARED), was_last);
-        }
     }
 
     #[test]

@@ -3,8 +3,7 @@
 //! An application that renames or removes files from its own list does not follow listing order, so
 //! its next file cannot be predicted. Each change is then a *miss*: it waits a Raft round for its
 //! delegation. After a few misses, each request for a file's delegation therefore includes its
-//! siblings. If the changes are spread over many subdirectories of one parent, the remaining
-//! subdirectories and their files are requested too.
+//! siblings.
 //!
 //! An unused delegation invalidates other sessions' cached copies of the file, so a token bucket
 //! limits the waste: requesting a sibling takes one token, and a *hit* (a change to a requested

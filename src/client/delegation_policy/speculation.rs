@@ -6,6 +6,11 @@
 //! come next in recent directory listings, and on more when half of those have been changed. The
 //! leader skips inodes that other sessions are using.
 //!
+//! A vanished session blocks whatever it holds, so the prediction stays inside the tree that is
+//! being changed. That is a directory which the traversal has entered straight from the entry
+//! beside it. Its parent does not count, because `rm -r jobs/old*` looks like `rm -r jobs` until it
+//! skips something. Without such a tree, only the files beside a changed file are predicted.
+//!
 //! **Returning.** Another session that needs a delegated inode must wait for a recall, so some
 //! delegations are returned early:
 //!
@@ -26,6 +31,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
 use crate::ids::CallId;
+use crate::metadata::predictor::Listings;
 
 /// Two changes within this time justify a request.
 pub(crate) const WINDOW: Duration = Duration::from_secs(2);
@@ -45,6 +51,10 @@ const TRAVERSAL_GAP_MAX: Duration = Duration::from_millis(250);
 pub(crate) struct Speculation {
     /// When a change last went to the leader for lack of delegations.
     last_change: Option<Time>,
+    /// The inode that the traversal has changed last, and when.
+    traversed: (InodeId, Time),
+    /// The top of the tree that is being changed.
+    pub(crate) tree: Option<InodeId>,
     /// Calls that have already requested delegations. Each tries once and then falls back to the
     /// leader.
     pub(crate) calls: BTreeSet<CallId>,
@@ -68,6 +78,21 @@ impl Speculation {
     /// `WINDOW`.
     pub(crate) fn on_change(&mut self, now: Time) -> bool {
         self.last_change.replace(now).is_some_and(|last| now.since(last) <= WINDOW)
+    }
+
+    /// Records a change that waits for the inode's delegation.
+    pub(crate) fn on_traversed(&mut self, now: Time, ino: InodeId, listings: &Listings) {
+        let (previous, changed) = std::mem::replace(&mut self.traversed, (ino, now));
+        if now.since(changed) > WINDOW {
+            self.tree = None;
+        } else if self.tree.is_none_or(|top| listings.after_in_tree(top, ino).is_none()) {
+            self.tree = listings.entered_tree(previous, ino);
+        }
+    }
+
+    /// Records a change that did not have to wait.
+    pub(crate) fn on_changed(&mut self, now: Time, ino: InodeId) {
+        self.traversed = (ino, now);
     }
 
     /// Records a directory recall. The result is the number of other directory delegations to give

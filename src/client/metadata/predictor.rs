@@ -2,6 +2,8 @@
 //! depth-first traversal of the recently listed directories. The client requests several of them at
 //! a time, so that a traversal does not pay a round trip per inode.
 
+use std::collections::BTreeSet;
+
 use dfs_proto::types::InodeId;
 
 /// Maximum number of inodes in the listings that the client remembers.
@@ -48,10 +50,69 @@ impl Listings {
         ino: InodeId,
         kind: Option<ListedKind>,
     ) -> impl Iterator<Item = InodeId> {
-        let at = self.0.iter().rposition(|(listed, ..)| *listed == ino).unwrap_or(self.0.len());
-        let following = self.0.iter().skip(at + 1);
+        let following = self.0.iter().skip(self.position(ino).unwrap_or(self.0.len()) + 1);
         let wanted = following.filter(move |(.., listed)| kind.is_none_or(|kind| kind == *listed));
         wanted.map(|(ino, ..)| *ino).take(SEARCHED_MAX)
+    }
+
+    /// The inodes that follow `ino` in its own directory, other than subdirectories.
+    pub(crate) fn files_after(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
+        let from_ino = &self.0[self.position(ino).unwrap_or(self.0.len())..];
+        let following = from_ino.iter().skip(1).take(SEARCHED_MAX);
+        let files = following.filter(|(_, parent, kind)| {
+            *parent == from_ino[0].1 && ![*kind, from_ino[0].2].contains(&ListedKind::Directory)
+        });
+        files.map(|(ino, ..)| *ino)
+    }
+
+    /// The inodes that follow `ino` in the tree at `top`. `None` if `ino` is not part of that tree.
+    pub(crate) fn after_in_tree(
+        &self,
+        top: InodeId,
+        ino: InodeId,
+    ) -> Option<impl Iterator<Item = InodeId>> {
+        let at = self.position(ino)?;
+        let path = Vec::from_iter(self.path(at));
+        let depth = path.iter().position(|above| *above == top)?;
+
+        let mut inside = BTreeSet::from_iter(path.into_iter().take(depth + 1));
+        let following = self.0[at + 1..].iter().take_while(move |(next, parent, kind)| {
+            inside.extend((*kind == ListedKind::Directory).then_some(*next));
+            inside.contains(parent)
+        });
+        Some(following.map(|(ino, ..)| *ino).take(SEARCHED_MAX))
+    }
+
+    /// If a traversal that goes from `previous` to `ino` skips nothing, and enters a directory
+    /// from the entry beside it, returns that directory.
+    pub(crate) fn entered_tree(&self, previous: InodeId, ino: InodeId) -> Option<InodeId> {
+        let mut at = self.position(ino)?;
+        while at > 0 && self.0[at - 1].0 == self.0[at].1 {
+            at -= 1;
+        }
+
+        let (top, parent, kind) = self.0[at];
+        let mut just_left = self.path(at.checked_sub(1)?).take_while(|above| *above != parent);
+        let is_beside = self.path(at - 1).any(|above| above == parent);
+        (kind == ListedKind::Directory && is_beside && just_left.any(|it| it == previous))
+            .then_some(top)
+    }
+
+    fn position(&self, ino: InodeId) -> Option<usize> {
+        self.0.iter().rposition(|(listed, ..)| *listed == ino)
+    }
+
+    /// The inode at this position and its known ancestors, innermost first.
+    fn path(&self, at: usize) -> impl Iterator<Item = InodeId> {
+        let (ino, mut wanted, _) = self.0[at];
+        let known = [ino, wanted];
+        let further = self.0[..at].iter().rev().filter_map(move |&(listed, parent, _)| {
+            (listed == wanted).then(|| {
+                wanted = parent;
+                parent
+            })
+        });
+        known.into_iter().chain(further)
     }
 }
 

@@ -6,6 +6,7 @@ pub mod breakdown;
 pub mod journal;
 pub mod library;
 pub mod mount_risks;
+pub mod open_paths;
 pub mod own_entries;
 pub mod owner_access;
 pub mod patience;

@@ -113,8 +113,8 @@ fn a_tree_of_another_mount_is_removed_with_few_requests() {
     });
     println!("{requests} requests for {FILES} files in {DIRECTORIES} directories");
     assert_eq!(tree.look(), [0; 0]);
-    // The top is on the creator's path, so the leader removes each of its entries.
-    assert!(requests <= FILES / 16 + 3 * DIRECTORIES, "{requests} requests for {FILES} files");
+    // No directory is predicted from its sibling, so each needs a request for it and its files.
+    assert!(requests <= FILES / 16 + 2 * DIRECTORIES, "{requests} requests for {FILES} files");
 }
 
 #[test]
@@ -132,7 +132,8 @@ fn attributes_of_files_of_another_mount_are_set_with_few_requests() {
     for ino in tree.directories.iter().flat_map(|(_, files)| files) {
         assert_eq!(tree.cluster.leader().namespace().attributes(*ino).unwrap().mode, 0o600);
     }
-    assert!(requests <= FILES / 16, "{requests} requests for {FILES} files");
+    // The leader changes each directory's mode.
+    assert!(requests <= FILES / 16 + 3 * DIRECTORIES, "{requests} requests for {FILES} files");
 }
 
 /// Models `chmod -R` on one mount followed by `ls -l` on another.
@@ -271,7 +272,7 @@ fn files_of_another_mount_are_replaced_with_few_requests() {
     });
     println!("{requests} requests for {FILES} files in {DIRECTORIES} directories");
     assert_eq!(tree.look(), [FILES_PER_DIRECTORY as usize; DIRECTORIES as usize]);
-    assert!(requests <= FILES / 4, "{requests} requests for {FILES} files");
+    assert!(requests <= FILES / 16 + 4 * DIRECTORIES, "{requests} requests for {FILES} files");
 }
 
 /// If the client kept unused delegations, other clients would have to wait for their recall.
@@ -349,12 +350,10 @@ fn removing_a_tree_delegated_elsewhere_rarely_waits() {
     let directories = 364;
     let recalls = cluster.counters(creator).recalls;
     println!("{waits} waits and {recalls} recalls for {directories} directories");
-    // Each subtree stays on the creator's path until the leader has seen a change in it.
-    assert!(waits <= directories * 3 / 5, "{waits} waits for {directories} directories");
+    assert!(waits <= directories * 2 / 5, "{waits} waits for {directories} directories");
     assert!(recalls <= directories * 9 / 10, "{recalls} recalls");
 }
 
-/// The refusal of a directory must not outlast the subdirectories that have caused it.
 #[test]
 fn files_are_removed_locally_once_the_subdirectories_are_gone() {
     let mut cluster = Cluster::new(70, 3);

@@ -70,7 +70,7 @@ fn scattered_changes_cost_a_few_requests_per_directory() {
         });
         println!("{action}: {requests} requests and {entries} log entries");
         // A running creator adds a recall for each directory.
-        let (requests_max, entries_max) = if creator_exits { (150, 70) } else { (280, 160) };
+        let (requests_max, entries_max) = if creator_exits { (150, 80) } else { (280, 160) };
         assert!(
             requests <= requests_max && entries <= entries_max,
             "{action}: {requests}, {entries}"

@@ -15,6 +15,7 @@ pub mod locks;
 mod losses;
 mod mount_risks;
 mod names;
+pub mod open_paths;
 pub mod page_cache;
 mod patience;
 pub mod pipelined;

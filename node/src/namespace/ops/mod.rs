@@ -13,6 +13,7 @@ pub(super) mod inode_allocator;
 mod journal;
 pub(super) mod locks;
 mod mount_risks;
+mod open_paths;
 mod quota_charges;
 mod quota_credit;
 mod quotas;

@@ -202,20 +202,21 @@ impl Store {
     /// Reassigns the inode's write delegation, if any, to the quota that must keep headroom for it.
     /// The quota may have changed since the delegation was granted.
     pub fn update_delegation_quota(&mut self, ino: InodeId) {
-        let Some(&Writer { session, quota }) = self.writers.get(&ino) else { return };
-        if self.quota_of_writer(ino) != quota {
-            self.put_writer(ino, Some(session));
+        let Some(&writer) = self.writers.get(&ino) else { return };
+        let quota = if self.has_quotas() { self.quota_of_writer(ino) } else { InodeId(0) };
+        if quota != writer.quota {
+            self.put(Key::Writer(ino), Some(Record::Writer(Writer { quota, ..writer })));
         }
     }
 
-    pub(super) fn add_quota_writer(&mut self, Writer { session, quota }: Writer) {
+    pub(super) fn add_quota_writer(&mut self, Writer { session, quota, .. }: Writer) {
         if quota != NOWHERE {
             *self.quota_writers.entry((quota, session)).or_default() += 1;
             self.grown_quotas.insert(quota);
         }
     }
 
-    pub(super) fn remove_quota_writer(&mut self, Writer { session, quota }: Writer) {
+    pub(super) fn remove_quota_writer(&mut self, Writer { session, quota, .. }: Writer) {
         if let Some(count) = self.quota_writers.get_mut(&(quota, session)) {
             *count -= 1;
             if *count == 0 {

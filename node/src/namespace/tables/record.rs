@@ -88,6 +88,8 @@ pub struct Writer {
     pub session: SessionId,
     /// The directory whose quota must leave room for the holder's buffered changes; 0 for none.
     pub quota: InodeId,
+    /// See [`dfs_proto::wire::internal::open_paths`].
+    pub keeps_paths_open: bool,
 }
 
 /// A directory entry. Its parent and name are in the key.
@@ -316,8 +318,9 @@ impl Record {
             (Key::Outcome(session, number), Record::Outcome(outcome)) => {
                 outcome.digest(*session, *number)
             }
-            (Key::Writer(ino), Record::Writer(Writer { session, quota })) => {
+            (Key::Writer(ino), Record::Writer(Writer { session, quota, keeps_paths_open })) => {
                 let digest = Digest::new(DigestKind::Writer).word(ino.0).word(session.0);
+                let digest = if *keeps_paths_open { digest.word(0) } else { digest };
                 if *quota == InodeId(0) { digest.end() } else { digest.word(quota.0).end() }
             }
             (Key::Credit(session, quota), Record::Credit(credit)) => {

@@ -294,7 +294,7 @@ impl Store {
         assert_eq!(xattr_sums, self.xattr_sums, "sums of extended attributes");
         let mut delegated_inodes: BTreeMap<SessionId, BTreeSet<InodeId>> = BTreeMap::new();
         let mut quota_writers = BTreeMap::new();
-        for (&ino, &Writer { session, quota }) in &self.writers {
+        for (&ino, &Writer { session, quota, .. }) in &self.writers {
             delegated_inodes.entry(session).or_default().insert(ino);
             if quota != InodeId(0) {
                 *quota_writers.entry((quota, session)).or_default() += 1;
@@ -321,7 +321,7 @@ mod tests {
         }
         assert!((1..1000).contains(&store.captured_bytes()), "one record is kept");
         store.put_writer(InodeId(7), Some(SessionId(2)));
-        let writer = Writer { session: old, quota: InodeId(0) };
+        let writer = Writer { session: old, quota: InodeId(0), keeps_paths_open: false };
         let first = (Key::Writer(InodeId(1)), Record::Writer(writer));
         assert_eq!((store.next_captured(), store.next_captured()), (Some(first), None));
         assert_eq!(store.captured_bytes(), 0);

@@ -496,8 +496,14 @@ impl Store {
 
     pub fn put_writer(&mut self, ino: InodeId, session: Option<SessionId>) {
         let quota = || if self.has_quotas() { self.quota_of_writer(ino) } else { InodeId(0) };
-        let writer = session.map(|session| Record::Writer(Writer { session, quota: quota() }));
-        self.put(Key::Writer(ino), writer);
+        let writer = |session| Writer { session, quota: quota(), keeps_paths_open: false };
+        self.put(Key::Writer(ino), session.map(writer).map(Record::Writer));
+    }
+
+    pub fn keep_paths_open(&mut self, directory: InodeId) {
+        let Some(&writer) = self.writers.get(&directory) else { return };
+        let writer = Writer { keeps_paths_open: true, ..writer };
+        self.put(Key::Writer(directory), Some(Record::Writer(writer)));
     }
 
     pub fn put_revocation(&mut self, session: SessionId, ino: InodeId, record: Option<Revocation>) {
@@ -693,6 +699,10 @@ impl Store {
 
     pub fn writer(&self, ino: InodeId) -> Option<SessionId> {
         self.writers.get(&ino).map(|writer| writer.session)
+    }
+
+    pub fn keeps_paths_open(&self, directory: InodeId) -> bool {
+        self.writers.get(&directory).is_some_and(|writer| writer.keeps_paths_open)
     }
 
     /// All write delegations.

@@ -35,6 +35,7 @@ use super::cluster::absences::Absences;
 use super::coherence::admission_queue::{BlockedRead, PendingOp};
 use super::coherence::caching::{Caching, table_max};
 use super::coherence::lock_set;
+use super::coherence::open_paths::{self, OpenPaths};
 use super::coherence::recalls::{OpId, Waiter, claim_recall};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp, recalls_from};
 use super::gc::orphans::is_any_open;
@@ -423,29 +424,11 @@ impl Admission {
     }
 
     /// Checks a request for write delegations again. While it waited, a subtree operation may have
-    /// started, or a reclaim may have shown a path to be in use.
+    /// started.
     fn acquires_newly_used(&self, io: &Io, namespace: &Namespace, id: OpId) -> bool {
         let lock_set = self.caching.queue.get(id).and_then(|op| op.lock_set.as_ref());
         let mut acquired = lock_set.iter().flat_map(|lock_set| &lock_set.acquires);
-        acquired.any(|&ino| {
-            self.is_in_busy_subtree(io, namespace, ino)
-                || self.is_on_others_path(io, namespace, id.session, ino)
-        })
-    }
-
-    fn is_on_others_path(
-        &self,
-        io: &Io,
-        namespace: &Namespace,
-        session: SessionId,
-        ino: InodeId,
-    ) -> bool {
-        let Caching { paths, delegations, .. } = &self.caching;
-        let is_denied = paths.denies_delegation(io.now, namespace, delegations, session, ino);
-        if is_denied {
-            tracing::debug!(%session, %ino, "not delegating a directory on another session's path");
-        }
-        is_denied
+        acquired.any(|&ino| self.is_in_busy_subtree(io, namespace, ino))
     }
 
     /// Whether a subtree operation blocks write delegations on the inode.
@@ -526,8 +509,7 @@ impl Admission {
     /// Whether other sessions are changing or locking the file, or waiting to, which rules out a
     /// write delegation. Readers and open descriptors do not prevent the delegation: they only lose
     /// their cache, and their next access recalls the delegation. A directory whose files others
-    /// cache is one exception, because they would lose all of them. The other is a directory on
-    /// their way to a subdirectory.
+    /// cache is an exception, because they would lose all of them.
     fn is_in_use(&self, io: &Io, namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
         let queue = &self.caching.queue;
         queue.is_changed_by_other(session, ino)
@@ -535,7 +517,6 @@ impl Admission {
             || self.caching.busy.has_alternating_writers(ino)
             || self.caching.awaits_searcher(io.now, session, ino)
             || self.is_in_busy_subtree(io, namespace, ino)
-            || self.is_on_others_path(io, namespace, session, ino)
             || !namespace.quota_allows_delegation(session, ino)
             || self.may_ignore_default_acl(io, namespace, session, ino)
             || self.is_quota_awaited(namespace, ino)
@@ -646,7 +627,12 @@ impl Admission {
         } else {
             self.query(io, metadata, session, &query).map(|mut answer| {
                 let namespace = &metadata.namespace;
-                self.caching.paths.on_query(io.now, namespace, session, &query, &answer);
+                if let QueryReply::Attributes(found) = &mut answer
+                    && if_delegated == IfDelegated::Revoke
+                    && self.open_paths(io, namespace, session).leads_through(found.ino)
+                {
+                    open_paths::hide_unknown(found, metadata.cluster_time(io));
+                }
                 let grants =
                     self.caching.grant_for_query(io, namespace, link, session, &query, &mut answer);
                 if let (Query::Attributes { ino }, &QueryReply::Attributes(found)) =
@@ -709,13 +695,26 @@ impl Admission {
         };
         let first_claim = || {
             namespace.store_claims().next()?;
-            lock_set::first_recall(namespace, query, |ino| {
+            lock_set::first_recall(namespace, query, |ino, _| {
                 let mut claims = self.caching.claims_in_the_way(namespace, session, ino);
                 claims.find(|(claimant, _)| !is_spared(*claimant))
             })
         };
-        let delegation = lock_set::recall_for_query(namespace, session, query, is_spared);
+        let paths = self.open_paths(io, namespace, session);
+        let delegation = lock_set::first_recall(namespace, query, |ino, need| {
+            let recall = lock_set::recall_for_reader(namespace, session, ino);
+            recall.filter(|(writer, _)| !is_spared(*writer) && !paths.can_answer(ino, need))
+        });
         Vec::from_iter(delegation.or_else(first_claim))
+    }
+
+    fn open_paths<'a>(
+        &'a self,
+        io: &'a Io,
+        namespace: &'a Namespace,
+        session: SessionId,
+    ) -> OpenPaths<'a> {
+        OpenPaths { io, namespace, leases: &self.caching.leases, session }
     }
 
     /// Makes a `Sync` query wait until all other sessions have committed their writes. Recalls
@@ -811,9 +810,6 @@ impl Admission {
                 Ok(QueryReply::Done)
             }
             Query::Reclaim { term, open, rights, last } => {
-                for (ino, _) in rights.iter().filter(|(_, it)| it.contains(Delegation::NAMES)) {
-                    self.caching.paths.on_use(io.now, namespace, session, *ino);
-                }
                 self.reclaim(namespace, *term, session, open, rights, *last)?;
                 Ok(QueryReply::Done)
             }

@@ -799,7 +799,6 @@ impl Leader {
         match applied.command {
             Command::Request { session, op, .. } if !applied.is_duplicate => {
                 let caching = &mut self.admission.caching;
-                caching.paths.on_applied(io.now, namespace, *session, op, replied);
                 caching.grant_for_op(io, namespace, reply_to.link, *session, op, replied)
             }
             _ => Vec::new(),

@@ -12,6 +12,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{NodeId, RequestNumber, SessionId, Term, Timestamp};
 use dfs_proto::wire::codec;
+use dfs_proto::wire::internal::open_paths::OPEN_PATHS_SINCE;
 use dfs_proto::wire::message::{Failure, MembershipInfo, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -209,6 +210,10 @@ impl MetadataStore {
             Command::Raise(Needs(raise)) => raise.level,
             _ => self.namespace.level(),
         };
+        self.propose_at(io, command, level)
+    }
+
+    fn propose_at(&mut self, io: &Io, command: Command, level: Level) -> Result<(), Status> {
         let mut entry = LogEntry { time: self.cluster_time(io), command, level };
         let group = self.group.as_mut().ok_or(Status::NotMember)?;
         if group.is_leader() && !group.is_halted() {
@@ -299,7 +304,13 @@ impl MetadataStore {
         }
         let is_answered_early =
             io.has_injected_bug(InjectedBug::AckBeforeCommit) && is_removal(&command);
-        match self.propose(io, command) {
+        let mut level = self.namespace.level();
+        if let Command::Request { op: Op::AcquireWrite { .. } | Op::AcquireWrites(_), .. } = command
+            && io.level_of(reply_to.link) < OPEN_PATHS_SINCE
+        {
+            level = level.min(Level::new(OPEN_PATHS_SINCE.number() - 1));
+        }
+        match self.propose_at(io, command, level) {
             Ok(()) if is_answered_early => self.reply_to_op(io, reply_to, OpReply::Done),
             Ok(()) => _ = key.map(|key| self.replies.insert(key, reply_to)),
             Err(status) => {

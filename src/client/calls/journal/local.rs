@@ -8,7 +8,8 @@
 //! makes the same checks as the leader in advance.
 //!
 //! Operations that are rare or need global knowledge always go to the leader: `RENAME_EXCHANGE`,
-//! moving a directory to another parent, and some [attribute changes](super::local_attributes).
+//! moving a directory to another parent, and some [attribute changes](super::local_attributes). So
+//! do those that would [block others' paths](dfs_proto::wire::internal::open_paths).
 //!
 //! The kernel may cache a locally created inode right away, because no other session knows of it
 //! yet. [`Cluster::on_batch_applied`] describes what happens once the leader has the inode.
@@ -293,6 +294,8 @@ impl DataPath {
         let moves_directory = is_directory && from.parent != to.parent;
         // A directory must not be moved into itself. Only the leader can rule that out.
         require(mode != RenameMode::Exchange && !moves_directory)?;
+        // Other sessions may have paths through it.
+        require(!is_directory || !cluster.cache.delegations.is_acquired(source.ino))?;
         require(target.into_iter().chain([source]).all(|child| may_unlink(cluster, child)))?;
         match target {
             Some(_) if mode == RenameMode::NoReplace => return Err(Status::Exists.into()),
@@ -555,26 +558,26 @@ pub(crate) fn may_change(cluster: &Cluster, ino: InodeId) -> bool {
 
 /// Whether the session may locally unlink or rename `child`, which is in a delegated directory.
 ///
-/// The directory's delegation is enough if the inode is private: this session created it under that
+/// The directory's delegation is enough for a private file: this session created it under that
 /// delegation, and it has a single link. Another session cannot look it up without causing a recall
 /// of the directory. (Access through open_by_handle_at(2) is handled in `Cluster::revoke_inode`.)
 ///
 /// Any other inode may be cached or open in other sessions, and so may a file whose delegation this
 /// session gave up and acquired again. The session then needs a write delegation on the inode
 /// itself. For a file it must also be able to compute the new link count: the attributes must be
-/// cached, and no request in flight may change them. Files with several links need protocol level
-/// 16.
+/// cached, and no request in flight may change them.
 fn may_unlink(cluster: &Cluster, child: Child) -> bool {
+    if child.kind == FileKind::Directory {
+        return cluster.has_write_delegation(child.ino);
+    }
+
     let cache = &cluster.cache;
-    let is_directory = child.kind == FileKind::Directory;
-    let is_shared = !cache.delegated_dirs.is_private(child.ino)
-        || !is_directory && cache.delegations.is_acquired(child.ino);
+    let is_private =
+        cache.delegated_dirs.is_private(child.ino) && !cache.delegations.is_acquired(child.ino);
     let attrs = cache.delegations.cached_attributes(child.ino);
-    let can_update_link_count = is_directory
-        || !cache.in_flight.is_changing_inode(child.ino)
-            && attrs
-                .is_some_and(|attrs| attrs.links == 1 || cluster.level() >= JOURNALED_LINKS_SINCE);
-    !is_shared || can_update_link_count && cluster.has_write_delegation(child.ino)
+    let can_update_link_count = !cache.in_flight.is_changing_inode(child.ino)
+        && attrs.is_some_and(|attrs| attrs.links == 1 || cluster.level() >= JOURNALED_LINKS_SINCE);
+    is_private || can_update_link_count && cluster.has_write_delegation(child.ino)
 }
 
 /// Checks that `child` may be removed or replaced.

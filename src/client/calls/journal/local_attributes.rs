@@ -7,11 +7,15 @@
 //! - Any change to a file with capabilities, which a commit or a journal entry would remove.
 //! - A change to extended attributes that are large, or whose names this session does not all know.
 //!   It could not check their limits.
+//! - New permissions for an acquired directory, which must be known if the session vanishes. See
+//!   [`dfs_proto::wire::internal::open_paths`].
 
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
-use dfs_proto::internal::{XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, record_bytes};
+use dfs_proto::internal::{
+    SharingBug, XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, record_bytes,
+};
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::{CAPABILITY, XattrFlags};
+use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::batch::{Change, JournalEntry};
@@ -33,6 +37,14 @@ const LOCAL_XATTR_BYTES_MAX: usize = 2 << 10;
 pub(crate) fn can_journal_attributes(of: &Attributes) -> bool {
     let special = [XattrFlags::CAPABILITY, XattrFlags::SNAPSHOTS, XattrFlags::PARTIAL];
     of.links > 0 && !special.into_iter().any(|flag| of.xattrs.has(flag))
+}
+
+/// Whether `set` gives a directory another owner or mode.
+pub(crate) fn changes_directory_permissions(of: &Attributes, set: &SetAttributes) -> bool {
+    let mut changed = *of;
+    set.apply_to(&mut changed, of.ctime);
+    let permissions = |it: &Attributes| (it.mode, it.uid, it.gid);
+    of.kind == FileKind::Directory && permissions(&changed) != permissions(of)
 }
 
 /// Like [`can_journal_attributes`], for storing this extended attribute.
@@ -146,6 +158,14 @@ impl DataPath {
         xattr: Option<XattrChange>,
     ) -> Outcome {
         let Attributes { ino, mut size, mut blocks, mut data_version, .. } = committed;
+        if committed.kind == FileKind::Directory
+            && cluster.cache.delegations.is_acquired(ino)
+            && cluster.io.environment.injected_bug != Some(SharingBug::PermissionsBuffered)
+        {
+            let changes_acl = xattr.as_ref().is_some_and(|it| it.name.as_bytes() == ACCESS_ACL);
+            require(!changes_acl && !changes_directory_permissions(&committed, set))?;
+        }
+
         let charge = match &xattr {
             Some(XattrChange { name, value: Some(value) }) => {
                 (XATTR_RECORD_BYTES + record_bytes(name.as_bytes(), value)) as u64

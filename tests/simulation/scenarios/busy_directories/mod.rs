@@ -308,11 +308,9 @@ impl Scene {
         if sequel == Sequel::Latecomer || is_solo || self.below(2) == 0 {
             self.next_fault = u64::MAX;
         }
-        // Mounts back off after futile requests for a write delegation, and get none on a directory
-        // that is on the path of others.
+        // Mounts back off after futile requests for a write delegation.
         if is_solo {
             self.wait_until_quiet();
-            self.focus = INNER;
         }
         self.take_turns();
         self.play(sequel);
@@ -350,7 +348,8 @@ impl Scene {
                 let count = 8 + self.below(32);
                 self.perform([client], &[Action::Change; 4]);
                 self.perform([client], &vec![action; count]);
-                self.perform([client], &[Action::Restrict, Action::Stat]);
+                let last = [Action::Restrict, Action::SetTimes][self.below(2)];
+                self.perform([client], &[last, Action::Stat]);
             }
         }
     }

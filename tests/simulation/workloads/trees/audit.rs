@@ -16,6 +16,7 @@ impl Trees {
         for tree in &self.trees {
             let mut observed = Observed::default();
             for (name, ino) in &tree.roots {
+                observed.walk(*ino, &mut call);
                 let query = Query::Lookup { parent: ROOT, name: name.clone() };
                 let actual = call(Call::Query(query));
                 let Ok(Reply::Query(QueryReply::Attributes(root))) = actual else {
@@ -23,7 +24,6 @@ impl Trees {
                 };
                 assert_eq!(root.ino, *ino);
                 observed.inodes.insert(*ino, root);
-                observed.walk(*ino, &mut call);
             }
             observed.read_xattrs(&mut call);
             let is_explained = tree.explain(&observed).unwrap_or_else(|why| panic!("{why}"));
@@ -45,32 +45,32 @@ impl Observed {
         }
     }
 
-    /// Reads everything below a directory.
-    fn walk(&mut self, root: InodeId, call: &mut impl FnMut(Call) -> Result<Reply, Status>) {
-        let mut directories = vec![root];
-        while let Some(ino) = directories.pop() {
-            let query = Query::ReadDirectory { ino, after: Cookie(0), limit: 500 };
-            let actual = call(Call::Query(query));
-            let Ok(Reply::Query(QueryReply::Directory { entries, end: true, .. })) = actual else {
-                panic!("a listing of {ino} returned {actual:?}");
+    /// Reads everything below a directory. It lists a directory before it reads its attributes,
+    /// because those are approximate while its holder is silent.
+    fn walk(&mut self, ino: InodeId, call: &mut impl FnMut(Call) -> Result<Reply, Status>) {
+        let query = Query::ReadDirectory { ino, after: Cookie(0), limit: 500 };
+        let actual = call(Call::Query(query));
+        let Ok(Reply::Query(QueryReply::Directory { entries, end: true, .. })) = actual else {
+            panic!("a listing of {ino} returned {actual:?}");
+        };
+        let names = entries.iter().map(|entry| (entry.name.clone(), entry.attributes.ino));
+        self.entries.insert(ino, names.collect());
+
+        for entry in entries {
+            let (ino, kind) = (entry.attributes.ino, entry.attributes.kind);
+            if kind == FileKind::Directory {
+                self.walk(ino, call);
+            }
+
+            let actual = call(TreeRead::Attributes { ino }.call());
+            let Ok(Reply::Query(QueryReply::Attributes(attributes))) = actual else {
+                panic!("{} returned {actual:?}", entry.name);
             };
-            let names = entries.iter().map(|entry| (entry.name.clone(), entry.attributes.ino));
-            self.entries.insert(ino, names.collect());
-            for entry in entries {
-                let ino = entry.attributes.ino;
-                let kind = entry.attributes.kind;
-                let actual = call(TreeRead::Attributes { ino }.call());
-                let Ok(Reply::Query(QueryReply::Attributes(attributes))) = actual else {
-                    panic!("{} returned {actual:?}", entry.name);
-                };
-                self.inodes.insert(ino, attributes);
-                match kind {
-                    FileKind::Directory => directories.push(ino),
-                    FileKind::File => match call(TreeRead::Content { ino }.call()) {
-                        Ok(Reply::Bytes(bytes)) => _ = self.contents.insert(ino, bytes.to_vec()),
-                        other => panic!("reading {} returned {other:?}", entry.name),
-                    },
-                    _ => {}
+            self.inodes.insert(ino, attributes);
+            if kind == FileKind::File {
+                match call(TreeRead::Content { ino }.call()) {
+                    Ok(Reply::Bytes(bytes)) => _ = self.contents.insert(ino, bytes.to_vec()),
+                    other => panic!("reading {} returned {other:?}", entry.name),
                 }
             }
         }

@@ -671,7 +671,10 @@ impl Trees {
             );
         }
         if result.is_ok() {
-            let seen = read.seen(&result);
+            let inodes = &states[0].inodes;
+            let is_directory =
+                |ino| inodes.get(&ino).is_none_or(|it| it.kind == FileKind::Directory);
+            let seen = read.seen(&result, is_directory);
             tree.note_seen(reader, since, &seen);
             if let TreeRead::Content { ino } = read {
                 tree.note_read(reader, since, ino);

@@ -20,7 +20,7 @@ pub struct Inode {
     gid: u32,
     pub links: u32,
     atime: Option<Timestamp>,
-    mtime: Option<Timestamp>,
+    pub mtime: Option<Timestamp>,
     pub target: Vec<u8>,
     pub xattrs: Xattrs,
     pub content: Rc<Vec<u8>>,

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use dfs_client::{Call, Reply};
+use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::status::Status;
-use dfs_proto::types::{ByteRange, Cookie, InodeId, Name};
+use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
 
 use super::model::State;
@@ -82,9 +83,21 @@ impl TreeRead {
         !end
     }
 
-    /// The inodes that the client observed in this reply.
-    pub fn seen(&self, result: &Result<Reply, Status>) -> Vec<InodeId> {
+    /// The inodes whose buffered changes the reply includes. A path needs none from a silent holder
+    /// of its directories.
+    pub fn seen(
+        &self,
+        result: &Result<Reply, Status>,
+        is_directory: impl Fn(InodeId) -> bool,
+    ) -> Vec<InodeId> {
+        let found = match result {
+            Ok(Reply::Query(QueryReply::Attributes(found))) => Some(found),
+            _ => None,
+        };
         let mut seen = match self {
+            _ if found.is_some_and(is_approximate) => return Vec::new(),
+            Self::Name { .. } if found.is_some_and(|it| it.kind == FileKind::Directory) => vec![],
+            Self::Xattr { ino, name } if *name == ACCESS_ACL && is_directory(*ino) => vec![],
             Self::Name { parent, .. } => vec![*parent],
             Self::Attributes { ino }
             | Self::Target { ino }
@@ -98,9 +111,7 @@ impl TreeRead {
                 valid.map(|entry| entry.attributes.ino).chain([*ino]).collect()
             }
         };
-        if let Ok(Reply::Query(QueryReply::Attributes(attributes))) = result {
-            seen.push(attributes.ino);
-        }
+        seen.extend(found.map(|it| it.ino));
         seen
     }
 
@@ -117,7 +128,7 @@ impl TreeRead {
                 (Some(ino), Ok(Reply::Query(QueryReply::Attributes(actual))))
                     if actual.ino == ino =>
                 {
-                    state.check(actual)
+                    check_stat(state, actual)
                 }
                 (None, Err(status)) if is_gone(*status) => Ok(()),
                 (expected, _) => Err(format!("{name} is {expected:?}")),
@@ -125,7 +136,7 @@ impl TreeRead {
             (Self::Attributes { ino }, Ok(Reply::Query(QueryReply::Attributes(actual))))
                 if actual.ino == *ino =>
             {
-                state.check(actual)
+                check_stat(state, actual)
             }
             (Self::Target { ino }, Ok(Reply::Query(QueryReply::LinkTarget(target)))) => {
                 let expected = state.inodes.get(ino).map(|inode| &inode.target);
@@ -197,4 +208,20 @@ fn check_listing(
         .iter()
         .filter(|entry| entry.attributes_valid)
         .try_for_each(|entry| state.check(&entry.attributes))
+}
+
+/// Whether these are the attributes of a directory whose holder is silent. `scenarios::open_paths`
+/// checks their times, and when they may appear.
+fn is_approximate(actual: &Attributes) -> bool {
+    actual.kind == FileKind::Directory && (actual.links, actual.version) == (1, 0)
+}
+
+fn check_stat(state: &State, actual: &Attributes) -> Result<(), String> {
+    match state.inodes.get(&actual.ino).filter(|inode| inode.links > 0 && is_approximate(actual)) {
+        Some(inode) => {
+            let mtime = inode.mtime.unwrap_or(actual.mtime);
+            state.check(&Attributes { links: inode.links, mtime, ..*actual })
+        }
+        None => state.check(actual),
+    }
 }

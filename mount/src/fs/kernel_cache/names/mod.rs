@@ -62,7 +62,7 @@ pub(super) enum NameEvent {
 /// What a request in flight does to names.
 #[derive(Debug)]
 enum Effect {
-    Finds { arrived: Time },
+    Finds { directory: InodeId, arrived: Time, has_thread_id: bool },
     Changes(InodeId),
     Moves { from: Place, to: Place, mode: RenameMode },
 }
@@ -119,7 +119,9 @@ impl Names {
             self.unleased.renewing.remove(&thread);
         }
         let effect = match request {
-            Request::Lookup { .. } => Effect::Finds { arrived: now },
+            &Request::Lookup { parent, .. } => {
+                Effect::Finds { directory: parent, arrived: now, has_thread_id: thread != 0 }
+            }
             Request::MakeNode { parent, .. }
             | Request::Create { parent, .. }
             | Request::Link { parent, .. }
@@ -169,7 +171,7 @@ impl Names {
             _ => return,
         };
         match (self.requests.remove(&sent.token), name) {
-            (Some(Effect::Finds { arrived }), Some(name)) => {
+            (Some(Effect::Finds { arrived, .. }), Some(name)) => {
                 self.on_found(now, arrived, parent, name, sent, leases)
             }
             (Some(Effect::Changes(_)), Some(name)) => self.on_changed(now, parent, name, sent),
@@ -427,7 +429,14 @@ impl Names {
 
     pub(super) fn advance(&mut self, now: Time, notifications: &mut Notifications) {
         if !self.is_retired {
-            self.unleased.advance(now, notifications);
+            // Replies to threads without an ID wait for removals, which must not be put off.
+            let has_lookup = |parent, until| {
+                self.requests.values().any(|effect| {
+                    matches!(*effect, Effect::Finds { directory, arrived, has_thread_id: true }
+                        if directory == parent && arrived < until)
+                })
+            };
+            self.unleased.advance(now, notifications, has_lookup);
         }
         self.stop_waiting(now);
     }

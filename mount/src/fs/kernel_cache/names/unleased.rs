@@ -12,6 +12,7 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, Name};
 
+use super::UNLOCKED_REPLY_WAIT;
 use super::leased::Dentry;
 use crate::fs::kernel_cache::notifications::{Notification, Notifications};
 use crate::fs::requests::KernelInvalidation;
@@ -256,17 +257,29 @@ impl UnleasedDentries {
         self.schedule.first().map_or(Time::NEVER, |(at, _)| *at)
     }
 
-    /// Sends the removals that are due.
-    pub(super) fn advance(&mut self, now: Time, notifications: &mut Notifications) {
+    /// Sends the removals that are due. `has_lookup` tells whether a lookup in the directory has
+    /// been in progress since before the given time.
+    pub(super) fn advance(
+        &mut self,
+        now: Time,
+        notifications: &mut Notifications,
+        has_lookup: impl Fn(InodeId, Time) -> bool,
+    ) {
         while self.next_deadline() <= now
             && let Some((_, directory)) = self.schedule.pop_first()
         {
             self.due.remove(&directory);
-            self.advance_directory(now, directory, notifications);
+            self.advance_directory(now, directory, notifications, |at| has_lookup(directory, at));
         }
     }
 
-    fn advance_directory(&mut self, now: Time, parent: InodeId, out: &mut Notifications) {
+    fn advance_directory(
+        &mut self,
+        now: Time,
+        parent: InodeId,
+        out: &mut Notifications,
+        has_lookup: impl Fn(Time) -> bool,
+    ) {
         let (mut to_drop, mut to_expire, mut expired) = (Vec::new(), Vec::new(), Vec::new());
         let (mut next, mut lock_at) = (Time::NEVER, Time::NEVER);
         for (id, it) in self.in_directory(parent).filter(|(_, it)| !it.is_sent) {
@@ -296,6 +309,10 @@ impl UnleasedDentries {
         }
         if now < lock_at {
             next = next.min(lock_at);
+        } else if has_lookup(lock_at) {
+            // It may be waiting for a vanished machine, with the lock shared. Asking for the lock
+            // now would block all further lookups in the directory.
+            next = next.min(now + UNLOCKED_REPLY_WAIT);
         } else if !self.locking.contains_key(&parent) {
             let id = out.send(match self.keeps_invalid_names {
                 true => self.expiration(parent, &expired),

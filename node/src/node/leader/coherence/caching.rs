@@ -25,7 +25,6 @@ use super::covered_files::CoveredFiles;
 use super::delegations::DelegationTable;
 use super::leases::{LEASE_EXPIRES_AFTER, Leases};
 use super::lock_set;
-use super::paths_in_use::PathsInUse;
 use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter, claim_recall};
 use super::reclaims::PendingReclaims;
@@ -55,7 +54,6 @@ pub struct Caching {
     pub(crate) covered_files: CoveredFiles,
     pub(crate) busy: BusyDirectories,
     pub queue: AdmissionQueue,
-    pub(crate) paths: PathsInUse,
     pub(crate) reaping: Reaping,
     pub(crate) releases: Releases,
     /// The silent sessions that forks and snapshots have skipped since the last round of tasks.
@@ -79,7 +77,6 @@ impl Caching {
             covered_files: CoveredFiles::default(),
             busy: BusyDirectories::default(),
             queue: AdmissionQueue::default(),
-            paths: PathsInUse::default(),
             reaping: Reaping::default(),
             releases: Releases::default(),
             newly_skipped: BTreeSet::new(),
@@ -140,9 +137,10 @@ impl Caching {
             _ => io.has_injected_bug(InjectedBug::DataHoldersForgotten).then_some(DATA_DELEGATION),
         };
         if let Some(forgotten) = forgotten {
-            recalls.retain(|(session, item)| {
-                !matches!(item, Recall::Inode { ino, .. }
-                    if delegations.held(*session, *ino) == forgotten)
+            recalls.retain_mut(|(session, item)| {
+                let Recall::Inode { ino, keep } = item else { return true };
+                *keep = keep.with(forgotten);
+                delegations.held(*session, *ino) != forgotten
             });
         }
         for (session, item) in &mut recalls {
@@ -373,7 +371,6 @@ impl Caching {
         }
         self.queue.holds.expire(now);
         self.covered_files.expire_pages(now);
-        self.paths.expire(now);
         // Stop waiting for reclaims once the leases of earlier terms have expired. This is safe
         // because a renewal extends a session's delegations only after its reclaim.
         if self.leases.are_earlier_expired(now) {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::DEFAULT_ACL;
+use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
@@ -388,64 +388,59 @@ pub fn directory_recalls(
     directories.into_iter().filter_map(recall).collect()
 }
 
-/// Returns the next recall needed to answer the query, since only the holder of a write delegation
-/// knows the inode's current state. Further recalls may follow. Nothing is recalled from the
-/// sessions for which `is_spared` holds.
-pub fn recall_for_query(
-    namespace: &Namespace,
-    session: SessionId,
-    query: &Query,
-    is_spared: impl Fn(SessionId) -> bool,
-) -> Option<(SessionId, Recall)> {
-    let recall =
-        |ino| recall_for_reader(namespace, session, ino).filter(|(writer, _)| !is_spared(*writer));
-    first_recall(namespace, query, recall)
+/// What a query needs to know of an inode.
+#[derive(Clone, Copy, Debug)]
+pub enum Needed {
+    /// Its owner, mode and ACL. The other attributes may be approximate.
+    Permissions,
+    /// That this inode is still the directory's entry.
+    Child(InodeId),
+    Everything,
 }
 
-/// Returns the first `recall` of an inode whose current state the query needs.
+/// Returns the first `recall` of an inode whose current state the query needs, since only the
+/// holder of a write delegation knows it. Further recalls may follow.
 pub fn first_recall(
     namespace: &Namespace,
     query: &Query,
-    recall: impl Fn(InodeId) -> Option<(SessionId, Recall)>,
+    recall: impl Fn(InodeId, Needed) -> Option<(SessionId, Recall)>,
 ) -> Option<(SessionId, Recall)> {
+    let recall_parent =
+        |parent, child: Option<_>| recall(parent, child.map_or(Needed::Everything, Needed::Child));
     match query {
         Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
-            recall(*parent).or_else(|| recall(namespace.child(*parent, name)?))
+            let child = namespace.child(*parent, name);
+            recall_parent(*parent, child).or_else(|| recall(child?, Needed::Permissions))
         }
         Query::Resolve { path } | Query::Find(Needs(path)) => {
-            recall_for_path(namespace, path, recall)
+            let mut ino = ROOT;
+            for name in path.iter().take(limits::PATH_NAMES_MAX) {
+                let child = namespace.child(ino, name);
+                if let Some(recall) = recall_parent(ino, child) {
+                    return Some(recall);
+                }
+                ino = child?;
+            }
+            recall(ino, Needed::Everything)
+        }
+        Query::Attributes { ino } => recall(*ino, Needed::Permissions),
+        Query::Xattr { ino, name } if name.as_bytes() == ACCESS_ACL => {
+            recall(*ino, Needed::Permissions)
         }
         // A listing recalls only the directory, not its children. The reply marks the children
         // whose attributes may be outdated.
         Query::ReadDirectory { ino, .. }
-        | Query::Attributes { ino }
         | Query::Extents { ino, .. }
         | Query::Seek { ino, .. }
         | Query::TestLock { ino, .. }
         // Extended attributes need the recall too, because the writer's commit clears the file
         // capabilities attribute.
         | Query::Xattr { ino, .. }
-        | Query::Xattrs { ino } => recall(*ino),
+        | Query::Xattrs { ino } => recall(*ino, Needed::Everything),
         // An open needs no recall: unless the reply grants a delegation, the client ignores the
         // attributes in the reply.
         _ => None,
     }
-}
-
-/// Returns the first recall that one of the inodes on the path needs.
-fn recall_for_path(
-    namespace: &Namespace,
-    path: &[Name],
-    recall: impl Fn(InodeId) -> Option<(SessionId, Recall)>,
-) -> Option<(SessionId, Recall)> {
-    let mut ino = ROOT;
-    for name in path.iter().take(limits::PATH_NAMES_MAX) {
-        if let Some(recall) = recall(ino) {
-            return Some(recall);
-        }
-        ino = namespace.child(ino, name)?;
-    }
-    recall(ino)
 }
 
 /// Returns a recall of the inode's write delegation, if another session holds it.

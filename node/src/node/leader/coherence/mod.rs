@@ -10,7 +10,7 @@ pub(crate) mod delegations;
 mod holds;
 pub(crate) mod leases;
 pub(crate) mod lock_set;
-pub(crate) mod paths_in_use;
+pub(crate) mod open_paths;
 pub(crate) mod reaping;
 pub(crate) mod recalls;
 pub(crate) mod reclaims;

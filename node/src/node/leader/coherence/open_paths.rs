@@ -1,0 +1,65 @@
+//! Answers path lookups through a directory whose write delegation a silent session holds.
+//!
+//! The holder may have buffered changes, but the leader knows
+//! [which ones it cannot have](dfs_proto::wire::internal::open_paths). No delegation on the
+//! directory is granted with these answers, so nothing remains of them when the holder returns.
+//!
+//! A responsive holder is recalled instead, because only it knows the directory's times.
+
+use dfs_proto::internal::SharingBug;
+use dfs_proto::types::{Attributes, InodeId, SessionId, Timestamp};
+
+use super::leases::Leases;
+use super::lock_set::Needed;
+use crate::namespace::Namespace;
+use crate::node::io::Io;
+
+/// The view of one query.
+pub struct OpenPaths<'a> {
+    pub io: &'a Io,
+    pub namespace: &'a Namespace,
+    pub leases: &'a Leases,
+    pub session: SessionId,
+}
+
+impl OpenPaths<'_> {
+    /// Whether the query can do without the holder of the inode's write delegation.
+    pub fn can_answer(&self, ino: InodeId, needed: Needed) -> bool {
+        match needed {
+            Needed::Permissions => self.leads_through(ino),
+            Needed::Child(child) => self.has_silent_holder(ino) && self.surely_exists(child),
+            Needed::Everything => false,
+        }
+    }
+
+    /// Whether the directory has a silent holder, but its permissions are known. Only mounts need
+    /// them for a path, so commands and libraries never get approximate attributes.
+    pub fn leads_through(&self, directory: InodeId) -> bool {
+        self.has_silent_holder(directory)
+            && self.namespace.session(self.session).is_some_and(|record| record.is_caching)
+            && self.surely_exists(directory)
+    }
+
+    fn has_silent_holder(&self, directory: InodeId) -> bool {
+        let is_silent = |holder| {
+            holder != self.session
+                && self.leases.is_expired(self.io.now, holder)
+                && self.namespace.keeps_paths_open(directory)
+        };
+        self.namespace.writer(directory).is_some_and(is_silent)
+    }
+
+    fn surely_exists(&self, ino: InodeId) -> bool {
+        let is_assumed = self.io.sharing_bug == Some(SharingBug::RemovalsOverlooked);
+        self.namespace.is_directory(ino) && (!self.namespace.may_be_removed(ino) || is_assumed)
+    }
+}
+
+/// Reports the times and the link count as under a search delegation, so that no program concludes
+/// from them that the directory is unchanged.
+pub fn hide_unknown(directory: &mut Attributes, now: Timestamp) {
+    (directory.mtime, directory.ctime) = (directory.mtime.max(now), directory.ctime.max(now));
+    directory.links = 1;
+    // No exact attributes have this version, so no cache can mistake these for them.
+    directory.version = 0;
+}

@@ -1,0 +1,410 @@
+//! A worker changes a shared tree at random, and vanishes with its changes buffered.
+//!
+//! 1. Every answer that others get meanwhile agrees with what the worker has acknowledged. No
+//!    revoked permission is honored, no removed directory is found, and no time is too old.
+//! 2. The path to a directory in which the worker has changed nothing works after a short pause.
+//! 3. If the worker returns in time, nothing is lost and all attributes are exact again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dfs_client::{Call, Reply};
+use dfs_proto::internal::SharingBug;
+use dfs_proto::level::Level;
+use dfs_proto::posix::xattr::ACCESS_ACL;
+use dfs_proto::status::Status;
+use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
+use dfs_proto::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes};
+
+use super::busy_directories::cluster::{Cluster, OLD_LEVEL};
+use super::patience::stat;
+use crate::calls::{acl, get_acl, name, set_xattr};
+use crate::kernel::Linux;
+use crate::plan::{Fault, LEADER};
+use crate::run::Run;
+use crate::run::coverage::Coverage;
+use crate::with_seeds;
+use crate::world::network::Pid;
+use crate::world::{Death, MILLISECOND, SECOND};
+
+/// A lease, an election, and some round trips.
+const PAUSE_MAX: u64 = 10 * SECOND;
+
+type Entry = (InodeId, Name);
+
+/// A directory as the worker has last seen it.
+struct Known {
+    attributes: Attributes,
+    acl: Result<QueryReply, Status>,
+}
+
+struct Scene {
+    cluster: Cluster,
+    worker: Pid,
+    library: Pid,
+    /// Every name that a directory has had, and what it refers to now.
+    entries: BTreeMap<Entry, Option<InodeId>>,
+    /// The directories that the worker has created.
+    created: BTreeSet<InodeId>,
+    /// The directories that it has changed in any way.
+    changed: BTreeSet<InodeId>,
+    known: BTreeMap<InodeId, Known>,
+}
+
+impl Scene {
+    fn new(seed: u64, bug: Option<SharingBug>, is_worker_old: bool) -> Scene {
+        let mut cluster = Cluster::new(seed, bug, Level::OWN, 256 << 20);
+        if is_worker_old {
+            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), OLD_LEVEL);
+        }
+        let worker = cluster.start_mount(0);
+        (cluster.run.world.caches, cluster.run.world.writeback) = (false, false);
+        let (host, nodes) = (cluster.run.plan.client_host(2), cluster.run.addresses());
+        let library = cluster.run.world.start_client(host, nodes);
+        cluster.run.world.caches = true;
+
+        let (entries, created, changed, known) = Default::default();
+        let mut scene = Scene { cluster, worker, library, entries, created, changed, known };
+        let top = scene.make_directory(library, ROOT);
+        for _ in 0..12 {
+            let parent = scene.pick(scene.directories()).unwrap_or(top);
+            scene.make_directory(library, parent);
+        }
+        scene
+    }
+
+    fn pick<T: Clone>(&mut self, items: Vec<T>) -> Option<T> {
+        items.get(self.cluster.random.below(items.len().max(1) as u64) as usize).cloned()
+    }
+
+    fn directories(&self) -> Vec<InodeId> {
+        self.entries.values().flatten().copied().collect()
+    }
+
+    fn entry_of(&self, directory: InodeId) -> Option<Entry> {
+        self.entries.iter().find(|(_, it)| **it == Some(directory)).map(|(entry, _)| entry.clone())
+    }
+
+    /// The directory and its ancestors with their entries, innermost first.
+    fn path(&self, directory: InodeId) -> Vec<(Entry, InodeId)> {
+        let step = |ino| Some((self.entry_of(ino)?, ino));
+        std::iter::successors(step(directory), |(entry, _)| step(entry.0)).collect()
+    }
+
+    fn new_name(&mut self) -> String {
+        self.cluster.random.next().to_string()
+    }
+
+    fn make_directory(&mut self, client: Pid, parent: InodeId) -> InodeId {
+        let text = self.new_name();
+        let ino = self.cluster.run.create(client, parent, &text, NewKind::Directory);
+        self.entries.insert((parent, name(&text)), Some(ino));
+        ino
+    }
+
+    fn change(&mut self, op: Op) {
+        self.cluster.run.call_ok(self.worker, Call::Op(op));
+    }
+
+    fn remove_tree(&mut self, directory: InodeId) {
+        let (parent, name) = self.entry_of(directory).unwrap();
+        self.changed.extend([parent, directory]);
+        for entry in self.cluster.run.list(self.worker, directory).unwrap() {
+            match entry.attributes.kind {
+                FileKind::Directory => self.remove_tree(entry.attributes.ino),
+                _ => self.change(Op::Unlink { parent: directory, name: entry.name }),
+            }
+        }
+
+        self.change(Op::Rmdir { parent, name: name.clone() });
+        self.entries.insert((parent, name), None);
+    }
+
+    fn rename(&mut self, directory: InodeId, to_parent: InodeId) {
+        let (from_parent, from_name) = self.entry_of(directory).unwrap();
+        let to_name = name(&self.new_name());
+        self.changed.extend([from_parent, to_parent]);
+        self.entries.insert((from_parent, from_name.clone()), None);
+        self.entries.insert((to_parent, to_name.clone()), Some(directory));
+
+        let mode = RenameMode::Replace;
+        self.change(Op::Rename { from_parent, from_name, to_parent, to_name, mode });
+    }
+
+    fn restrict(&mut self, ino: InodeId) {
+        let (mode, user) = (self.cluster.random.below(0o1000), self.cluster.random.below(4));
+        let set = match self.cluster.random.below(3) {
+            0 => SetAttributes { mode: Some(mode as u16), ..SetAttributes::default() },
+            1 => SetAttributes { uid: Some(user as u32), ..SetAttributes::default() },
+            _ => {
+                let call = set_xattr(ino, ACCESS_ACL, acl(mode as u16, user as u32));
+                self.cluster.run.call_ok(self.worker, call);
+                return;
+            }
+        };
+        self.change(Op::SetAttributes { ino, set, required_owner: None });
+    }
+
+    /// The worker looks up a directory, and changes it.
+    fn step(&mut self) {
+        let Some(directory) = self.pick(self.directories()) else { return };
+        let path = self.path(directory);
+        for ((parent, name), _) in path.iter().rev().cloned() {
+            self.cluster.run.call_ok(self.worker, Call::Query(Query::Lookup { parent, name }));
+        }
+        self.changed.insert(directory);
+
+        match self.cluster.random.below(12) {
+            0 if path.len() > 2 => self.remove_tree(directory),
+            1 => self.rename(directory, path[0].0.0),
+            2 => {
+                let mut outside = self.directories();
+                outside.retain(|other| self.path(*other).iter().all(|(_, it)| *it != directory));
+                let target = self.pick(outside).unwrap_or(ROOT);
+                self.rename(directory, target);
+            }
+            3 => {
+                let ino = self.make_directory(self.worker, directory);
+                self.created.insert(ino);
+            }
+            4 => self.cluster.run.run_for(self.cluster.random.below(1500 * MILLISECOND)),
+            // Enough to acquire the directory.
+            kind => {
+                for _ in 0..4 {
+                    let text = self.new_name();
+                    self.cluster.run.create(self.worker, directory, &text, NewKind::File);
+                }
+                if kind % 2 == 0 {
+                    self.restrict(directory);
+                }
+            }
+        }
+    }
+
+    fn ask_worker(&mut self) {
+        for ino in self.directories() {
+            let run = &mut self.cluster.run;
+            let Reply::Query(QueryReply::Attributes(attributes)) =
+                run.call_ok(self.worker, stat(ino))
+            else {
+                panic!("a stat returns attributes")
+            };
+            let acl = run.call(self.worker, get_acl(ino)).map(query_reply);
+            self.known.insert(ino, Known { attributes, acl });
+        }
+    }
+
+    /// The queries on the way to each directory that nothing may block.
+    fn open_queries(&self) -> Vec<Query> {
+        let mut queries = Vec::new();
+        for directory in self.directories().into_iter().filter(|it| !self.changed.contains(it)) {
+            let path = self.path(directory);
+            if path.iter().any(|(_, ino)| self.created.contains(ino)) {
+                continue;
+            }
+
+            let names = path.iter().rev().map(|((_, name), _)| name.clone());
+            queries.push(Query::Resolve { path: names.collect() });
+            for ((parent, name), ino) in path {
+                queries.extend([Query::Lookup { parent, name }, Query::Attributes { ino }]);
+                queries.push(acl_query(ino));
+            }
+        }
+        queries
+    }
+
+    /// Returns whether the answer has approximate attributes.
+    fn check(&self, query: &Query, answer: Result<Reply, Status>) -> bool {
+        let answer = answer.map(query_reply);
+        let step = |parent, name: &Name| self.entries[&(parent, name.clone())];
+        let expected = match query {
+            Query::Lookup { parent, name } => step(*parent, name),
+            Query::Resolve { path } => path.iter().try_fold(ROOT, step),
+            Query::Attributes { ino } => self.known.contains_key(ino).then_some(*ino),
+            Query::Xattr { ino, .. } => {
+                let known = self.known.get(ino).map(|it| &it.acl);
+                assert!(known.is_none_or(|it| *it == answer), "stale permissions: ACL of {ino}");
+                return false;
+            }
+            _ => unreachable!(),
+        };
+        let found = match answer {
+            Ok(QueryReply::Attributes(found)) if found.links > 0 => found,
+            Ok(_) | Err(Status::NotFound | Status::Stale) => {
+                assert_eq!(expected, None, "{query:?} finds nothing");
+                return false;
+            }
+            other => panic!("{query:?} returns {other:?}"),
+        };
+        assert_eq!(Some(found.ino), expected, "{query:?} finds a removed directory");
+
+        let known = &self.known[&found.ino].attributes;
+        let permissions = |it: &Attributes| (it.mode, it.uid, it.gid);
+        assert_eq!(permissions(&found), permissions(known), "stale permissions: {query:?}");
+        if found.links == 1 {
+            assert!(!matches!(query, Query::Resolve { .. }), "a library gets approximate values");
+            assert!(found.mtime >= known.mtime && found.ctime >= known.ctime, "a time is too old");
+        } else {
+            assert_eq!(found.links, known.links, "{query:?} has an old link count");
+        }
+        found.links == 1
+    }
+}
+
+fn query_reply(reply: Reply) -> QueryReply {
+    let Reply::Query(reply) = reply else { panic!("a query returns {reply:?}") };
+    reply
+}
+
+fn acl_query(ino: InodeId) -> Query {
+    let Call::Query(query) = get_acl(ino) else { unreachable!() };
+    query
+}
+
+fn set_reachable(run: &mut Run, is_reachable: bool) {
+    let worker = run.plan.client_host(0);
+    for (from, to) in (0..3).flat_map(|node| [(worker, node), (node, worker)]) {
+        if is_reachable { run.world.unblock(from, to) } else { run.world.block(from, to) }
+    }
+}
+
+pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
+    // The mounts of earlier releases buffer new permissions, so their directories must block.
+    let is_worker_old = seed % 6 == 5;
+    let bug = bug.or(is_worker_old.then_some(SharingBug::PermissionsBuffered));
+    let mut scene = Scene::new(seed, bug, is_worker_old);
+    if seed % 4 == 3 {
+        scene
+            .cluster
+            .run
+            .world
+            .older_clients
+            .insert(scene.cluster.run.plan.client_host(1), OLD_LEVEL);
+    }
+    let (host, nodes) = (scene.cluster.run.plan.client_host(1), scene.cluster.run.addresses());
+    let passer = scene.cluster.run.world.start_mount(host, nodes);
+    let linux = scene.pick(Linux::ALL.to_vec()).unwrap();
+    scene.cluster.run.world.mount(passer).set_linux(linux);
+
+    let mut ever = BTreeSet::from_iter(scene.directories());
+    for _ in 0..3 + scene.cluster.random.below(20) {
+        scene.step();
+        ever.extend(scene.directories());
+        if let Some(ino) = scene.pick(scene.directories())
+            && !scene.created.contains(&ino)
+            && scene.cluster.random.chance(1, 8)
+        {
+            scene.cluster.run.call_ok(passer, stat(ino));
+        }
+    }
+    scene.ask_worker();
+    // Nobody else can know the number of an inode that the cluster has not heard of.
+    ever.retain(|ino| scene.cluster.run.namespace().exists(*ino) || !scene.created.contains(ino));
+
+    let [returns, loses_leader] = [(); 2].map(|()| scene.cluster.random.chance(1, 2));
+    match returns {
+        true => set_reachable(&mut scene.cluster.run, false),
+        false => scene.cluster.run.world.kill(scene.worker, Death::PowerLoss),
+    }
+    if loses_leader {
+        let (death, restart_after) = (Death::PowerLoss, 60 * SECOND);
+        scene.cluster.run.begin(Fault::Crash { host: LEADER, death, restart_after });
+    }
+
+    let open = if is_worker_old { Vec::new() } else { scene.open_queries() };
+    let entries =
+        scene.entries.keys().filter(|(parent, _)| *parent == ROOT || ever.contains(parent));
+    let lookups = entries.cloned().map(|(parent, name)| Query::Lookup { parent, name });
+    let checks = ever.iter().flat_map(|&ino| [Query::Attributes { ino }, acl_query(ino)]);
+    let mut all = Vec::from_iter(lookups.chain(checks));
+    all.extend(open.iter().filter(|query| matches!(query, Query::Resolve { .. })).cloned());
+    let library = scene.library;
+    let client = |query: &Query| if let Query::Resolve { .. } = query { library } else { passer };
+    // Some programs start only when others on their machine are blocked already.
+    let mut sent = Vec::new();
+    let (early, late): (Vec<_>, Vec<_>) =
+        all.iter().partition(|query| !open.contains(query) || scene.cluster.random.chance(1, 2));
+    for (queries, pause) in [(early, PAUSE_MAX), (late, SECOND)] {
+        for query in queries {
+            let token = scene.cluster.run.send(client(query), Call::Query(query.clone()));
+            sent.push((token, query.clone()));
+        }
+        scene.cluster.run.run_for(pause);
+    }
+
+    let mut coverage = Coverage::default();
+    let (answered, blocked): (Vec<_>, Vec<_>) =
+        sent.into_iter().partition(|(token, _)| scene.cluster.run.is_complete(*token));
+    for (token, query) in answered {
+        let answer = scene.cluster.run.wait(token);
+        coverage.count("answers are approximate", scene.check(&query, answer));
+    }
+    blocked.iter().for_each(|(_, query)| assert!(!open.contains(query), "{query:?} was blocked"));
+
+    if returns {
+        set_reachable(&mut scene.cluster.run, true);
+        for (token, query) in blocked {
+            let answer = scene.cluster.run.wait(token);
+            scene.check(&query, answer);
+        }
+        scene.cluster.run.run_for(5 * SECOND);
+        for query in all {
+            let answer = scene.cluster.run.call(client(&query), Call::Query(query.clone()));
+            assert!(!scene.check(&query, answer), "{query:?} is still approximate");
+        }
+    }
+    scene.cluster.run.checks.check_all_invariants(&scene.cluster.run.world);
+    coverage
+}
+
+#[test]
+fn paths_stay_open_and_right() {
+    let (mut coverage, mut seeds) = (Coverage::default(), 0);
+    with_seeds(96, |seed| {
+        coverage.add(vanish_in_a_shared_tree(seed, None));
+        seeds += 1;
+    });
+
+    println!("{coverage}");
+    assert!(seeds < 8 || coverage.percent("answers are approximate", true) > 5.0);
+}
+
+/// The worker has listed everything, and removes some of the jobs one after another.
+#[test]
+fn removing_jobs_takes_no_other_jobs_directory() {
+    with_seeds(24, |seed| {
+        let mut scene = Scene::new(seed, None, false);
+        let (jobs, library) = (scene.make_directory(scene.library, ROOT), scene.library);
+        let mut trees = Vec::new();
+        for _ in 0..8 {
+            let mut tree = vec![scene.make_directory(library, jobs)];
+            for _ in 0..scene.cluster.random.below(12) {
+                let parent = scene.pick(tree.clone()).unwrap();
+                match scene.cluster.random.chance(1, 3) {
+                    true => tree.push(scene.make_directory(library, parent)),
+                    false => {
+                        let text = scene.new_name();
+                        scene.cluster.run.create(library, parent, &text, NewKind::File);
+                    }
+                }
+            }
+            trees.push(tree);
+        }
+        for directory in [ROOT, jobs].into_iter().chain(trees.concat()) {
+            scene.cluster.run.list(scene.worker, directory).unwrap();
+        }
+
+        let (old, kept): (Vec<_>, Vec<_>) =
+            trees.into_iter().partition(|_| scene.cluster.random.chance(2, 3));
+        for tree in old {
+            scene.remove_tree(tree[0]);
+            scene.cluster.run.run_for(20 * MILLISECOND);
+
+            let namespace = scene.cluster.run.namespace();
+            for directory in kept.concat() {
+                let inos = namespace.first_children(directory, 100).into_iter().chain([directory]);
+                let taken = Vec::from_iter(inos.filter(|ino| namespace.writer(*ino).is_some()));
+                assert_eq!(taken, [], "the worker holds a part of another job");
+            }
+        }
+    });
+}
