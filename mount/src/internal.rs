@@ -1,6 +1,6 @@
 //! Items that the simulator needs. They are not offered to users, and may change in any release.
 
-use dfs_client::internal::Environment;
+use dfs_client::internal::{Environment, MountCore};
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
@@ -99,6 +99,6 @@ pub fn evict_twins_early(fs: &mut Fs) {
 }
 
 /// The current session's client.
-pub fn client(fs: &Fs) -> &dfs_client::Core {
+pub fn client(fs: &Fs) -> &MountCore {
     fs.client()
 }

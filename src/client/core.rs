@@ -23,13 +23,13 @@
 //! | `io`, `jobs` | links, timers, random numbers and the cluster map; work for other threads |
 //!
 //! Higher layers reach the bottom three through `cluster`. Deadlock avoidance is documented in
-//! `calls/waiting.rs`.
+//! `calls/waiting.rs`. A mount uses the client through `mount_core.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkEvent;
@@ -38,14 +38,13 @@ use dfs_proto::posix::locks::LockKind;
 use dfs_proto::posix::pages::blocks_of;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, ByteRange, ClusterId, Delegation, InodeId, Name};
+use dfs_proto::types::{Address, ClusterId, Delegation, InodeId, Name};
 use dfs_proto::wire::check;
+use dfs_proto::wire::internal::PROGRESS_NOTICE;
 use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
-use dfs_proto::wire::internal::mount_risks::RiskReport;
 use dfs_proto::wire::internal::patience::WAIT_NOTICE;
-use dfs_proto::wire::internal::{Freshness, PROGRESS_NOTICE};
 use dfs_proto::wire::message::{Failure, Notice, Response};
-use dfs_proto::wire::namespace::{Op, Query, QueryReply};
+use dfs_proto::wire::namespace::{Op, QueryReply};
 
 use crate::calls::Calls;
 use crate::calls::read::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
@@ -54,14 +53,12 @@ use crate::calls::whole_chunks::DataCall;
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::{Config, TABLE_SHARE};
-use crate::environment::SessionKind;
+use crate::environment::{Environment, SessionKind};
 use crate::ids::{CallId, InvalidationId, Token};
 use crate::interface::{Call, Counters, Event, LossScope, Output, Reply};
 use crate::io::{Io, Phase, Timer, Waiter};
 use crate::jobs::{Job, JobResult};
 use crate::locks::{Locks, OwnerKey};
-use crate::metadata::delegations::PAGES;
-use crate::metadata::revocations::SurvivingData;
 use crate::requests::{Body, Completed, RequestPurpose, Target, Terminated};
 use crate::writeback::Writeback;
 
@@ -75,8 +72,8 @@ pub struct Core {
     pub(super) cluster: Cluster,
     pub(super) calls: Calls,
     salvage: Option<Salvage>,
-    /// See [`acquisitions`].
-    acquisitions: u64,
+    /// See `MountCore::acquisitions`.
+    pub(super) acquisitions: u64,
 }
 
 impl Core {
@@ -107,7 +104,8 @@ impl Core {
     /// Starts a call. Exactly one `Output::Done` with the caller's `token` follows. A malformed
     /// call fails with `InvalidArgument`.
     pub fn submit(&mut self, now: Time, token: u64, call: Call) {
-        self.start(now, token, call);
+        self.set_time(now);
+        self.start(Token(token), call);
         self.pump();
     }
 
@@ -121,16 +119,16 @@ impl Core {
         self.pump();
     }
 
-    fn start(&mut self, now: Time, token: u64, call: Call) {
-        self.set_time(now);
+    /// Starts a call, and leaves its follow-up work to the next [`Self::pump`].
+    pub(super) fn start(&mut self, token: Token, call: Call) {
         let refusal = match self.cluster.io.phase {
             Phase::Terminated(status) => Some(status),
             _ if !is_well_formed(&call) => Some(Status::InvalidArgument),
             _ => None,
         };
         match refusal {
-            Some(status) => self.cluster.io.output(Output::Done { token, result: Err(status) }),
-            None => self.calls.submit(&mut self.cluster, Token(token), call),
+            Some(status) => self.cluster.complete_call(token, Err(status)),
+            None => self.calls.submit(&mut self.cluster, token, call),
         }
     }
 
@@ -184,7 +182,7 @@ impl Core {
     }
 
     /// Fails these application calls as if their deadlines had passed.
-    fn time_out(&mut self, calls: BTreeSet<CallId>) {
+    pub(super) fn time_out(&mut self, calls: BTreeSet<CallId>) {
         for id in self.cluster.requests.serving_only(&calls) {
             if let Some(completed) = self.cluster.requests.time_out(&mut self.cluster.io, id) {
                 self.on_completed(completed, false);
@@ -793,132 +791,19 @@ impl Core {
     }
 }
 
-/// The short path for the queries that the kernel sends most often: returns the result if it is
-/// cached. Otherwise this has no effect, and the caller submits the query.
-pub fn query_cache(core: &mut Core, now: Time, query: &Query) -> Option<Result<Reply, Status>> {
-    // The result must not overtake a recall or the loss of the session.
-    if core.cluster.io.has_outputs() {
-        return None;
+/// Call this before the client's first input.
+pub fn set_environment(core: &mut Core, environment: Environment) {
+    if core.cluster.io.environment.description != environment.description {
+        core.cluster.requests.describe_again();
     }
-    core.set_time(now);
-    core.calls.query_cache(&mut core.cluster, query)
-}
-
-/// Like [`query_cache`], for a kernel's lookup or request for attributes. If it finds a directory
-/// that other sessions keep changing, the result has the present as its times, and one link.
-pub fn query_busy_directory(core: &mut Core, now: Time, query: &Query) -> Option<Reply> {
-    if core.cluster.cache.delegations.search.is_empty() || core.cluster.io.has_outputs() {
-        return None;
+    // Later calls must not undo `begin_exit`.
+    if let (None, Some(timeouts)) = (core.cluster.io.environment.timeouts, environment.timeouts) {
+        core.cluster.io.timeouts = timeouts;
     }
-    core.set_time(now);
-    let attributes = core.cluster.approximate_attributes(query)?;
-    core.cluster.io.counters.metadata_hits += 1;
-    Some(Reply::Query(QueryReply::Attributes(attributes)))
-}
-
-/// Makes [`query_busy_directory`] fail until the leader has sent the exact attributes.
-pub fn on_directory_opened(core: &mut Core, now: Time, ino: InodeId) {
-    core.cluster.on_directory_opened(now, ino);
-}
-
-/// Like [`Core::submit`], which must follow at once. Small writes then share a request.
-pub fn submit_with_next(core: &mut Core, now: Time, token: u64, call: Call) {
-    core.start(now, token, call);
-}
-
-/// Submits a query for the file's attributes that revokes nothing. If the reply leaves out another
-/// session's buffered changes, it comes without a delegation. See also `QueryReply::Incomplete`.
-pub fn inspect_attributes(
-    core: &mut Core,
-    now: Time,
-    token: u64,
-    ino: InodeId,
-    freshness: Freshness,
-) {
-    if core.cluster.io.is_terminated() {
-        return core.submit(now, token, Call::Query(Query::Attributes { ino }));
-    }
-    core.set_time(now);
-    core.calls.inspect_attributes(&mut core.cluster, Token(token), ino, freshness);
-    core.pump();
-}
-
-/// Like [`Call::Flush`], but only for the calls that have returned. Those in progress may be
-/// waiting for another session.
-pub fn flush_buffers(core: &mut Core, now: Time, token: u64) {
-    if core.cluster.io.is_terminated() {
-        return core.submit(now, token, Call::Flush);
-    }
-    core.set_time(now);
-    core.calls.flush_buffers(&mut core.cluster, Token(token));
-    core.pump();
-}
-
-/// Submits a write within one slot that changes only the bytes in which it differs from `twin`.
-/// See `calls/write/page_merges.rs` for its errors.
-pub fn submit_merge(core: &mut Core, now: Time, token: u64, call: Call, twin: Bytes) {
-    if core.cluster.io.is_terminated() {
-        return core.submit(now, token, call);
-    }
-    core.set_time(now);
-    core.calls.submit_merge(&mut core.cluster, Token(token), call, twin);
-    core.pump();
-}
-
-/// Stops waiting for the calls with this token. As after any timeout, a change may or may not take
-/// effect. A call whose work is shared with others continues, so the caller should repeat this.
-pub fn time_out(core: &mut Core, now: Time, token: u64) {
-    core.set_time(now);
-    core.time_out(core.calls.select(|other| other == Token(token)));
-}
-
-/// Shortens all waits, so that an outage does not delay an unmount or a machine's shutdown.
-pub fn begin_exit(core: &mut Core, now: Time) {
-    core.set_time(now);
-    core.cluster.io.begin_exit();
-}
-
-/// For how long the leader has not replied.
-pub fn outage(core: &Core) -> Duration {
-    core.cluster.io.leader_silence()
-}
-
-/// Whether the session's lease is valid. If not, delegations may have ended without a recall.
-pub fn has_lease(core: &Core, now: Time) -> bool {
-    core.cluster.io.is_ready() && core.cluster.cache.delegations.has_lease(now)
-}
-
-/// `None` without a lease. Between two equal results, no delegation has ended without a recall.
-pub fn lease_epoch(core: &Core, now: Time) -> Option<u64> {
-    has_lease(core, now).then(|| core.cluster.cache.delegations.lease_breaks())
-}
-
-/// Whether the file's write delegation can end only with a recall, or with the session. See
-/// [`Core::keep_exclusive_write`].
-pub fn is_write_pinned(core: &Core, ino: InodeId) -> bool {
-    holds_write_delegation(core, ino)
-        && core.cluster.is_pinned(ino)
-        && !core.cluster.write_state(ino).is_ending()
-}
-
-/// Like [`Core::lifetime`], for the file's data alone.
-pub fn data_lifetime(core: &Core, ino: InodeId) -> Option<Time> {
-    core.cluster.cache.lifetime_under(ino, PAGES).filter(|_| core.cluster.io.is_ready())
-}
-
-/// Whether the unacknowledged [`Output::Invalidate`] with this ID may spare the file's data.
-pub fn surviving_data(core: &Core, id: u64) -> Option<SurvivingData> {
-    core.cluster.revocations.surviving_data.get(&InvalidationId(id)).copied()
-}
-
-/// Reports progress on the unacknowledged [`Output::Invalidate`] with this ID.
-pub fn note_invalidation_progress(core: &mut Core, id: u64) {
-    core.cluster.revocations.on_progress(InvalidationId(id));
-}
-
-/// Increases when an upload, the journal or an awaited recall advances.
-pub fn progress_count(core: &Core) -> u64 {
-    core.calls.data.progress_count
+    let (cache, bug) = (&mut core.cluster.cache, environment.injected_bug);
+    cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
+    cache.delegations.kept_names.ignores_recalls = bug == Some(SharingBug::SearchedNameKept);
+    core.cluster.io.environment = environment;
 }
 
 /// How many entries each cache has evicted, for the simulator's coverage.
@@ -928,54 +813,6 @@ pub fn evictions(core: &Core) -> [(&'static str, u64); 3] {
         ("directories", core.cluster.cache.dentries.evictions()),
         ("layouts", core.cluster.layouts.evictions()),
     ]
-}
-
-/// Announces a read whose result the kernel will cache, so that the client need not.
-pub fn on_paged_read(core: &mut Core, ino: InodeId, range: ByteRange) {
-    core.calls.data.drop_behind(&core.cluster, ino, range);
-}
-
-/// Notes that an application reads the open file. If its access time is outdated and `counts`
-/// agrees, the time is updated within seconds.
-pub fn note_read(core: &mut Core, now: Time, ino: InodeId, counts: impl FnOnce() -> bool) {
-    core.set_time(now);
-    core.cluster.note_read(ino, counts);
-}
-
-/// Sends the description again with this report, without waiting for the next renewal.
-pub fn report_risk(core: &mut Core, now: Time, report: RiskReport) {
-    let io = &mut core.cluster.io;
-    io.environment.risk_report = report;
-    if !io.is_ready() || io.environment.description.is_none() {
-        return;
-    }
-
-    core.set_time(now);
-    core.cluster.requests.describe_again();
-    core.cluster.requests.describe(&mut core.cluster.io);
-    core.pump();
-}
-
-/// Requests the file's write delegation, unless another session has the file open.
-pub fn request_write_if_unshared(core: &mut Core, now: Time, ino: InodeId) {
-    core.set_time(now);
-    core.cluster.request_write_if_unshared(ino);
-    core.pump();
-}
-
-/// Whether a request for the file's write delegation has yet to be answered.
-pub fn is_write_requested(core: &Core, ino: InodeId) -> bool {
-    core.cluster.write_state(ino).is_requested
-}
-
-/// Whether the session holds the file's write delegation, even if that has been recalled.
-pub fn holds_write_delegation(core: &Core, ino: InodeId) -> bool {
-    core.cluster.cache.delegations.holds_write(ino)
-}
-
-/// Counts the operations by which a lock may have passed from another session to this one.
-pub fn acquisitions(core: &Core) -> u64 {
-    core.acquisitions
 }
 
 /// Whether the operation may acquire a lock, a name, or a delegation that covers either.

@@ -21,12 +21,12 @@ mod jobs;
 mod locks;
 mod lru;
 mod metadata;
+mod mount_core;
 mod patience;
 mod requests;
 mod shortage;
 mod succession;
 mod timeouts;
-mod unflushed;
 mod wait_state;
 mod writeback;
 
@@ -60,7 +60,6 @@ pub use dfs_proto::wire::quota::{Quota, QuotaLimits};
 /// For this project's other crates and tests. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    use dfs_proto::internal::SharingBug;
     use dfs_proto::status::Status;
     use dfs_proto::time::Time;
     use dfs_proto::types::Address;
@@ -78,20 +77,12 @@ pub mod internal {
     use crate::blocking::{Opening, Pending};
     pub use crate::calls::whole_chunks::DataCall;
     pub use crate::calls::write::stream_queue::{StreamPiece, WriteStream};
-    pub use crate::core::{
-        acquisitions, begin_exit, data_lifetime, evictions, flush_buffers, has_lease,
-        holds_write_delegation, inspect_attributes, is_write_pinned, is_write_requested,
-        lease_epoch, note_invalidation_progress, note_read, on_directory_opened, on_paged_read,
-        outage, progress_count, query_busy_directory, query_cache, report_risk,
-        request_write_if_unshared, submit_merge, submit_with_next, surviving_data, time_out,
-    };
+    pub use crate::core::{evictions, set_environment};
     pub use crate::environment::{Environment, Placement, SessionKind};
     pub use crate::metadata::revocations::SurvivingData;
-    pub use crate::succession::{are_open_files_reported, end_session, report_open_files};
+    pub use crate::mount_core::{MountCore, Submission};
+    pub use crate::succession::end_session;
     pub use crate::timeouts::Timeouts;
-    pub use crate::unflushed::{
-        is_creation_unflushed, is_unflushed, new_changes, take_lost_inodes,
-    };
     use crate::{Client, Error, Options};
 
     /// Like `Client::connect`, but may take a session that is reserved for mounts and commands.
@@ -143,27 +134,6 @@ pub mod internal {
     /// Makes this process's clients act for root, whichever user it runs as.
     pub fn act_as_root() {
         crate::blocking::ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);
-    }
-
-    /// Whether another cluster has responded at the addresses of most voters.
-    pub fn has_foreign_majority(core: &crate::Core) -> bool {
-        core.cluster.requests.has_foreign_majority(&core.cluster.io)
-    }
-
-    /// Call this before the client's first input.
-    pub fn set_environment(core: &mut crate::Core, environment: Environment) {
-        if core.cluster.io.environment.description != environment.description {
-            core.cluster.requests.describe_again();
-        }
-        // Later calls must not undo `begin_exit`.
-        if let (None, Some(timeouts)) = (core.cluster.io.environment.timeouts, environment.timeouts)
-        {
-            core.cluster.io.timeouts = timeouts;
-        }
-        let (cache, bug) = (&mut core.cluster.cache, environment.injected_bug);
-        cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
-        cache.delegations.kept_names.ignores_recalls = bug == Some(SharingBug::SearchedNameKept);
-        core.cluster.io.environment = environment;
     }
 }
 

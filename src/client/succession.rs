@@ -1,27 +1,11 @@
-//! Lets a mount take the place of another process's session: it reports the files that it has
-//! inherited as open, and then ends that session.
+//! Ends the session of another process, whose place a mount has taken.
 
 use dfs_proto::status::Status;
-use dfs_proto::time::Time;
 use dfs_runtime::secret::SecretFile;
 
 use crate::blocking::{Client, Opening};
 use crate::config::Config;
-use crate::core::Core;
 use crate::interface::Call;
-
-/// Reports all open files to the leader with a reclaim. Unlike single reports, that does not wait
-/// for the write delegations of other sessions.
-pub fn report_open_files(core: &mut Core, now: Time) {
-    core.set_time(now);
-    core.cluster.reclaim_again();
-    core.pump();
-}
-
-/// Whether the leader has acknowledged [`report_open_files`].
-pub fn are_open_files_reported(core: &Core) -> bool {
-    core.cluster.has_reclaimed()
-}
 
 /// Joins the session that `config` has the token of, and ends it. Nodes cannot tell this from the
 /// session's own client, so it works at every protocol level, and only for the token's holder.

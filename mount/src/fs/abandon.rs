@@ -2,7 +2,6 @@
 //!
 //! Each wait ends as it would at its deadline, so no other part needs to know about signals.
 
-use dfs_client::internal::{begin_exit, time_out};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 
@@ -13,9 +12,9 @@ use super::requests::{CachePolicy, Reply, Request};
 use super::{Fs, FsOutput};
 
 impl Fs {
-    /// See [`begin_exit`].
+    /// See [`dfs_client::internal::MountCore::begin_exit`].
     pub(crate) fn begin_exit(&mut self, now: Time) {
-        begin_exit(&mut self.core, now);
+        self.core.begin_exit(now);
     }
 
     /// Ends the request's current wait. Another may follow, so the driver repeats this until it has
@@ -33,7 +32,7 @@ impl Fs {
             CallOwner::NameCheck { request },
         ];
         for owner in ids.map(|id| CallOwner::Translator { id }).chain(others) {
-            time_out(&mut self.core, now, owner.token());
+            self.core.time_out(now, owner.token());
         }
 
         self.kernel_cache.expire_held_reply(now, request);

@@ -24,7 +24,7 @@
 //! step 2 drops just the remaining pages.
 
 use dfs_client::Call;
-use dfs_client::internal::{acquisitions, data_lifetime, has_lease, inspect_attributes};
+use dfs_client::internal::Submission;
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -47,8 +47,8 @@ impl Fs {
         if created.is_some() && is_exclusive && self.grants.exclusive_directory == Some(locked) {
             return self.send_reply(now, token, reply);
         }
-        let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
-        let acquisitions = Some(acquisitions(&self.core));
+        let mut files = self.kernel_cache.unverified_files(self.core.has_lease(now));
+        let acquisitions = Some(self.core.acquisitions());
         let is_local = self.grants.checked == acquisitions;
         if is_local {
             files.retain(|&ino| ino == locked || !self.is_idle_file(ino));
@@ -71,7 +71,7 @@ impl Fs {
 
     /// Completes a read that shows changes to mapped pages.
     pub(super) fn grant_pages(&mut self, now: Time, token: u64, read: Box<Reread>, reply: Reply) {
-        let mut files = self.kernel_cache.unverified_files(has_lease(&self.core, now));
+        let mut files = self.kernel_cache.unverified_files(self.core.has_lease(now));
         files.retain(|&ino| ino != read.ino && self.kernel_cache.has_pages(ino));
         let Some(delayed) = self.grants.delayed_read().filter(|_| !files.is_empty()) else {
             return self.begin_grant(now, token, Grant::new(reply, read.ino, files));
@@ -102,7 +102,7 @@ impl Fs {
             }
             let has_pages = self.kernel_cache.has_pages(ino);
             let mut freshness = Freshness::Current;
-            if data_lifetime(&self.core, ino).is_none()
+            if self.core.data_lifetime(ino).is_none()
                 && let Some(page_use) = self.kernel_cache.page_use(ino)
             {
                 tracing::debug!(token, %ino, "a grant queries a file that has no delegation");
@@ -113,11 +113,11 @@ impl Fs {
             }
             grant.unknown.insert(ino);
             grant.queries += 1;
-            let owner = CallOwner::Grant { request: token }.token();
-            match ino == grant.locked {
-                true => self.core.submit(now, owner, Call::Query(Query::Attributes { ino })),
-                false => inspect_attributes(&mut self.core, now, owner, ino, freshness),
-            }
+            let submission = match ino == grant.locked {
+                true => Submission::Plain(Call::Query(Query::Attributes { ino })),
+                false => Submission::Inspect { ino, freshness },
+            };
+            self.core.submit(now, CallOwner::Grant { request: token }.token(), submission);
         }
         self.refresh_for_grant(now, token);
     }
@@ -150,7 +150,8 @@ impl Fs {
     pub(super) fn poll_late_size(&mut self, now: Time) {
         if let Some(ino) = self.grants.late_sizes.take_due(now) {
             let owner = CallOwner::LateSize.token();
-            inspect_attributes(&mut self.core, now, owner, ino, Freshness::Current);
+            let submission = Submission::Inspect { ino, freshness: Freshness::Current };
+            self.core.submit(now, owner, submission);
         }
     }
 

@@ -11,7 +11,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::internal::{are_open_files_reported, is_unflushed, new_changes, report_open_files};
 use dfs_proto::link::LinkAction;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -102,7 +101,7 @@ impl Fs {
         });
         self.recorder.insert(Recorder::new(ledger).into()).on_new_session(self.config.token);
         self.drain(now);
-        report_open_files(&mut self.core, now);
+        self.core.report_open_files(now);
         self.drain(now);
         unflushed.len()
     }
@@ -152,7 +151,7 @@ impl Fs {
 
     /// Whether unlinked files stay allocated for the inherited handles without an earlier session.
     pub(crate) fn holds_inherited_files(&self) -> bool {
-        are_open_files_reported(&self.core)
+        self.core.are_open_files_reported()
     }
 
     pub(crate) fn on_earlier_session_ended(&mut self, session: SessionId) {
@@ -232,7 +231,7 @@ impl Fs {
         let Recorder { ledger, outdated, touched, journal_seen, next_sweep, .. } = &mut *recorder;
 
         let written = touched.drain(..).filter(|ino| self.is_unflushed(*ino));
-        for ino in written.chain(new_changes(&self.core, journal_seen).flatten().copied()) {
+        for ino in written.chain(self.core.new_changes(journal_seen).flatten().copied()) {
             let record = Record::Unflushed(ino);
             if ledger.get(Key::Inode(ino)) != Some(record) {
                 self.record_links(ledger, ino);
@@ -276,7 +275,7 @@ impl Fs {
     pub(super) fn check_ledger(&self) {
         let Some(Recorder { ledger, .. }) = self.recorder.as_deref() else { return };
         let changed = self.core.dirty_files().into_iter().chain(self.core.unflushed_inodes());
-        for ino in changed.filter(|ino| is_unflushed(&self.core, *ino)) {
+        for ino in changed.filter(|ino| self.core.is_unflushed(*ino)) {
             assert!(matches!(ledger.get(Key::Inode(ino)), Some(Record::Unflushed(_))), "{ino}");
         }
         for key in self.translator.losses.errors.keys() {
@@ -338,7 +337,7 @@ impl Fs {
     }
 
     fn is_unflushed(&self, ino: InodeId) -> bool {
-        is_unflushed(&self.core, ino) || self.mappings.writebacks().has_detached(ino)
+        self.core.is_unflushed(ino) || self.mappings.writebacks().has_detached(ino)
     }
 
     fn current_record(&self, key: Key, old: Option<Record>) -> Option<Record> {

@@ -1,11 +1,8 @@
 //! Connects [`Mappings`] to the client and the kernel's cache: gathers the facts for an event, and
 //! carries out the actions that it asks for.
 
-use dfs_client::internal::{
-    data_lifetime, has_lease, holds_write_delegation, is_write_pinned, is_write_requested,
-    lease_epoch, note_invalidation_progress, progress_count, request_write_if_unshared,
-};
-use dfs_client::{Call, Core, Invalidation};
+use dfs_client::internal::MountCore;
+use dfs_client::{Call, Invalidation};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -32,7 +29,7 @@ impl Fs {
         let facts = Facts {
             now,
             level: core.map().map(|map| map.level.0),
-            has_lease: has_lease(core, now),
+            has_lease: core.has_lease(now),
             queues_writebacks: kernel.queues_writebacks(),
             is_durable: self.environment.is_durable,
             file: &|ino| file_facts(core, kernel, now, ino),
@@ -63,13 +60,13 @@ impl Fs {
     }
 
     pub(super) fn watch_lease(&mut self, now: Time) {
-        let is_pinned = |ino| is_write_pinned(&self.core, ino);
-        self.mappings.set_lease_epoch(lease_epoch(&self.core, now), is_pinned);
+        let is_pinned = |ino| self.core.is_write_pinned(ino);
+        self.mappings.set_lease_epoch(self.core.lease_epoch(now), is_pinned);
     }
 
     /// Restarts the timeouts of waits for the kernel, which may itself be waiting for the client.
     pub(super) fn check_progress(&mut self, now: Time) {
-        let count = progress_count(&self.core);
+        let count = self.core.progress_count();
         if std::mem::replace(&mut self.progress_seen, count) != count {
             self.mappings.on_progress(now);
             self.kernel_cache.on_progress(now, |ino| !self.mappings.writebacks().is_stalled(ino));
@@ -103,10 +100,10 @@ impl Fs {
                 self.translator.write_back(Token(token), handle, writeback)
             }
             Action::FreeSpace { bytes } => self.core.free_mapped(bytes),
-            Action::RequestDelegation(ino) => request_write_if_unshared(&mut self.core, now, ino),
+            Action::RequestDelegation(ino) => self.core.request_write_if_unshared(now, ino),
             Action::PinDelegation(ino) => _ = self.core.keep_exclusive_write(now, ino),
             Action::Recall { id, ino } => self.recall(now, id, Invalidation::Inode { ino }),
-            Action::RecallProgress { id } => note_invalidation_progress(&mut self.core, id),
+            Action::RecallProgress { id } => self.core.note_invalidation_progress(id),
 
             Action::MayHaveStores => self.report_risk(now, Risk::MappedStores),
             Action::Detached(ino) => self.recorder.iter_mut().for_each(|it| it.touched.push(ino)),
@@ -125,7 +122,7 @@ impl Fs {
 
     /// Keeps the pages if that is cheaper; see `kernel_cache/page_use.rs`.
     fn drain_for_unlock(&mut self, now: Time, id: u64, ino: InodeId, is_bystander: bool) {
-        let is_leased = data_lifetime(&self.core, ino).is_some_and(|until| now < until);
+        let is_leased = self.core.data_lifetime(ino).is_some_and(|until| now < until);
         let may_keep = self.kernel_cache.can_visit()
             && self.kernel_cache.has_pages(ino)
             && !self.kernel_cache.may_have_old_pages(ino, is_leased);
@@ -134,24 +131,24 @@ impl Fs {
         tracing::debug!(%ino, is_bystander, is_leased, ?plan, "an unlock flushes possible stores");
 
         if plan.wants_delegation {
-            request_write_if_unshared(&mut self.core, now, ino);
+            self.core.request_write_if_unshared(now, ino);
         }
         let scope = if plan.keeps_pages { DrainScope::Stores } else { DrainScope::File };
         self.kernel_cache.drain(now, id, ino, scope);
     }
 }
 
-fn file_facts(core: &Core, kernel: &KernelCache, now: Time, ino: InodeId) -> FileFacts {
-    let delegation = match holds_write_delegation(core, ino) {
+fn file_facts(core: &MountCore, kernel: &KernelCache, now: Time, ino: InodeId) -> FileFacts {
+    let delegation = match core.holds_write_delegation(ino) {
         true if core.is_write_recalled(ino) => WriteDelegation::Recalled,
         true if core.has_exclusive_write(now, ino) => WriteDelegation::Valid,
         true => WriteDelegation::Unusable,
-        false if is_write_requested(core, ino) => WriteDelegation::Requested,
+        false if core.is_write_requested(ino) => WriteDelegation::Requested,
         false => WriteDelegation::None,
     };
     FileFacts {
         delegation,
-        is_pinned: is_write_pinned(core, ino),
+        is_pinned: core.is_write_pinned(ino),
         is_leased: kernel.is_version_known(now, ino),
         is_under_quota: kernel.is_under_quota(ino),
         may_have_holes: core.may_have_holes(ino),

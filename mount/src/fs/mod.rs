@@ -4,7 +4,7 @@
 //!
 //! [`Fs`] connects these parts, and starts a new session if the cluster expires the current one:
 //!
-//! - [`dfs_client::Core`] talks to the cluster.
+//! - [`MountCore`] talks to the cluster.
 //! - [`Translator`] turns kernel requests into client calls.
 //! - [`KernelCache`] keeps the kernel's caches coherent with the client's delegations.
 //! - The *safeguards* ([`mmap`] and `failed_writes`) work around kernel behavior that could lose
@@ -37,7 +37,7 @@ pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_client::internal::{Environment, data_lifetime, is_unflushed, set_environment};
+use dfs_client::internal::{Environment, MountCore};
 use dfs_client::{Call, Job, JobResult};
 use dfs_proto::internal::IdMap;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
@@ -83,14 +83,14 @@ const LINKS_PER_SESSION: u64 = 1 << 40;
 
 /// The file system state machine.
 pub struct Fs {
-    core: dfs_client::Core,
+    core: MountCore,
     translator: Translator,
     pub(crate) kernel_cache: KernelCache,
     request_states: RequestStates,
     /// Number of interventions by each safeguard.
     safeguard_actions: BTreeMap<&'static str, u64>,
     pub(crate) mappings: Mappings,
-    /// The client's last known [`progress_count`](dfs_client::internal::progress_count).
+    /// The client's last known [`MountCore::progress_count`].
     progress_seen: u64,
     order: RequestOrder,
     grants: Grants,
@@ -129,10 +129,9 @@ impl Fs {
     /// Creates the file system and starts connecting to the cluster.
     pub fn new(config: dfs_client::Config, options: Options, now: Time, seed: u64) -> Self {
         let mut random = Random::new(seed);
-        let mut core = dfs_client::Core::new(config.clone(), now, random.next());
         let environment =
             Environment { rechecks_lookups: options.relaxed.is_zero(), ..Default::default() };
-        set_environment(&mut core, environment.clone());
+        let core = MountCore::new(config.clone(), environment.clone(), now, random.next());
         let mut kernel_cache = KernelCache::new(options.relaxed);
         kernel_cache.set_timeout(config.op_timeout);
         if config.sabotage == Some(dfs_client::InjectedBug::AttributesOvertake) {
@@ -173,7 +172,7 @@ impl Fs {
     pub(crate) fn set_environment(&mut self, mut environment: Environment) {
         environment.rechecks_lookups = self.environment.rechecks_lookups;
         environment.risk_report = self.environment.risk_report;
-        set_environment(&mut self.core, environment.clone());
+        self.core.set_environment(environment.clone());
         self.environment = environment;
     }
 
@@ -218,7 +217,7 @@ impl Fs {
     /// Handles FORGET: the kernel released `count` lookup references to an inode.
     pub fn on_forget(&mut self, ino: InodeId, count: u64) {
         let may_lose =
-            |ino| is_unflushed(&self.core, ino) || self.mappings.writebacks().has_detached(ino);
+            |ino| self.core.is_unflushed(ino) || self.mappings.writebacks().has_detached(ino);
         if self.translator.forget(ino, count, may_lose) {
             self.kernel_cache.on_forget(ino);
             self.rename_races.forget(ino);
@@ -395,7 +394,7 @@ impl Fs {
         self.cluster
     }
 
-    pub(crate) fn client(&self) -> &dfs_client::Core {
+    pub(crate) fn client(&self) -> &MountCore {
         &self.core
     }
 
@@ -482,7 +481,7 @@ impl Fs {
         );
         let mut files = BTreeSet::from_iter(self.core.dirty_files());
         // Nobody misses the data of a file that was removed and closed.
-        files.retain(|ino| is_unflushed(&self.core, *ino));
+        files.retain(|ino| self.core.is_unflushed(*ino));
         let others = self.core.unflushed_inodes();
         if !files.is_empty() || !others.is_empty() {
             tracing::error!(
@@ -499,8 +498,7 @@ impl Fs {
         self.sessions_lost += 1;
         self.config.begin_session(&mut self.random);
         let config = self.config_with_members();
-        self.core = dfs_client::Core::new(config, now, self.random.next());
-        set_environment(&mut self.core, self.environment.clone());
+        self.core = MountCore::new(config, self.environment.clone(), now, self.random.next());
         if let Some(bytes_min) = self.job_bytes_min {
             self.core.enable_jobs(bytes_min);
         }
@@ -536,8 +534,8 @@ impl Fs {
 }
 
 /// Calls `then` with the client's unexpired [`Leases`].
-fn with_leases<R>(core: &dfs_client::Core, now: Time, then: impl FnOnce(&Leases) -> R) -> R {
-    let content = |ino: InodeId| data_lifetime(core, ino).filter(|&until| now < until);
+fn with_leases<R>(core: &MountCore, now: Time, then: impl FnOnce(&Leases) -> R) -> R {
+    let content = |ino: InodeId| core.data_lifetime(ino).filter(|&until| now < until);
     let attributes = |ino: InodeId, version: u64| {
         core.attributes_lifetime(ino, version).filter(|&until| now < until)
     };

@@ -6,8 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::Core;
-use dfs_client::internal::note_read;
+use dfs_client::internal::MountCore;
 use dfs_proto::internal::IdMap;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -58,7 +57,7 @@ impl Readers {
         }
     }
 
-    pub fn on_reply(&mut self, core: &mut Core, now: Time, token: u64, reply: &Reply) {
+    pub fn on_reply(&mut self, core: &mut MountCore, now: Time, token: u64, reply: &Reply) {
         match (self.awaited.remove(&token), reply) {
             (Some(Some(ino)), Reply::Opened(handle)) => {
                 self.add(ino, *handle);
@@ -78,7 +77,7 @@ impl Readers {
     }
 
     /// Needs no deadline of its own, because the session is renewed every second.
-    pub fn sweep_if_due(&mut self, core: &mut Core, now: Time) {
+    pub fn sweep_if_due(&mut self, core: &mut MountCore, now: Time) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.handles.clone().into_iter().for_each(|(ino, _)| self.note(core, now, ino));
@@ -89,9 +88,9 @@ impl Readers {
         self.handles.range((ino, Handle(0))..=(ino, Handle(u64::MAX))).next().is_some()
     }
 
-    fn note(&mut self, core: &mut Core, now: Time, ino: InodeId) {
+    fn note(&mut self, core: &mut MountCore, now: Time, ino: InodeId) {
         if let Some(allows_updates) = &mut self.allows_updates {
-            note_read(core, now, ino, allows_updates);
+            core.note_read(now, ino, allows_updates);
         }
     }
 }

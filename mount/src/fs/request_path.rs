@@ -53,7 +53,7 @@ impl Fs {
             self.kernel_cache.acls.on_request(*ino, is_leased);
         }
         if let Request::OpenDirectory { ino } = *request {
-            dfs_client::internal::on_directory_opened(&mut self.core, now, ino);
+            self.core.on_directory_opened(now, ino);
         }
     }
 
@@ -102,7 +102,7 @@ impl Fs {
         if let Request::Read { ino, range, paged: true, .. } = *request
             && !self.mappings.twins().is_writable(ino)
         {
-            dfs_client::internal::on_paged_read(&mut self.core, ino, range);
+            self.core.on_paged_read(ino, range);
         }
         if let Request::Write { handle, .. } = *request
             && self.kernel_cache.bypasses_pages(request)

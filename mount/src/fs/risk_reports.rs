@@ -35,6 +35,6 @@ impl Fs {
 
         let report = RiskReport { revision: last.revision + 1, risk };
         self.environment.risk_report = report;
-        dfs_client::internal::report_risk(&mut self.core, now, report);
+        self.core.report_risk(now, report);
     }
 }

@@ -1,9 +1,6 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
-use dfs_client::internal::{
-    flush_buffers, inspect_attributes, query_busy_directory, query_cache, submit_merge,
-    submit_with_next, surviving_data, take_lost_inodes,
-};
+use dfs_client::internal::Submission;
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
@@ -26,32 +23,22 @@ type CallResult = Result<dfs_client::Reply, Status>;
 impl Fs {
     /// Starts a client call, whose result goes to `owner`.
     pub(super) fn call(&mut self, now: Time, owner: CallOwner, call: Call) {
-        self.core.submit(now, owner.token(), call);
+        self.core.submit(now, owner.token(), Submission::Plain(call));
     }
 
-    pub(super) fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
+    fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
         self.core.free_mapped(self.mappings.pass_on_space(&call));
-        let token = CallOwner::Translator { id }.token();
-        // An fsync must not revoke anything just to locate another directory's loss. A visit must
-        // not wait for a silent mount, because it holds the root directory's lock.
-        if let Some(ino) = self.translator.traced_inode(id).or_else(|| self.visited_file(id)) {
-            return inspect_attributes(&mut self.core, now, token, ino, Freshness::Current);
-        }
 
         // Before Linux 6.16, a writeback can outlast the `munmap` that has started it.
         let has_late_writes =
             self.kernel_cache.queues_writebacks() && !self.mappings.writebacks().is_empty();
-        if matches!(call, Call::Flush) && !has_late_writes {
-            return flush_buffers(&mut self.core, now, token);
-        }
-
-        match self.translator.twin(id) {
-            Some(twin) => submit_merge(&mut self.core, now, token, call, twin),
-            None if self.translator.is_write_next() => {
-                submit_with_next(&mut self.core, now, token, call)
-            }
-            None => self.core.submit(now, token, call),
-        }
+        let submission = match (self.visited_file(id), call) {
+            // A visit must not wait for a silent mount, because it holds the root directory's lock.
+            (Some(ino), _) => Submission::Inspect { ino, freshness: Freshness::Current },
+            (None, Call::Flush) if !has_late_writes => Submission::FlushBuffers,
+            (None, call) => self.translator.submission(id, call),
+        };
+        self.core.submit(now, CallOwner::Translator { id }.token(), submission);
     }
 
     /// The file that the translator's call looks up for a visit.
@@ -129,11 +116,11 @@ impl Fs {
     }
 
     fn cached_result(&mut self, now: Time, id: u64, query: &Query) -> Option<CallResult> {
-        query_cache(&mut self.core, now, query).or_else(|| {
+        self.core.query_cache(now, query).or_else(|| {
             // With `relaxed=`, the kernel would keep inexact times after the changes have ended.
             let may_be_inexact =
                 self.kernel_cache.is_strict() && self.translator.may_be_path_walk(id);
-            may_be_inexact.then(|| query_busy_directory(&mut self.core, now, query))?.map(Ok)
+            may_be_inexact.then(|| self.core.query_busy_directory(now, query))?.map(Ok)
         })
     }
 
@@ -228,7 +215,7 @@ impl Fs {
     fn on_data_lost(&mut self) {
         self.recorder.iter_mut().for_each(|it| it.sweep_now());
 
-        for (ino, status) in take_lost_inodes(&mut self.core) {
+        for (ino, status) in self.core.take_lost_inodes() {
             self.translator.losses.record(ino, status);
             if self.environment.is_durable {
                 let is_writable = |handle| self.mappings.twins().is_open_for_writing(handle);
@@ -300,7 +287,7 @@ impl Fs {
 
     /// Handles the recall without dropping the file's pages, or returns false.
     fn recall_attributes(&mut self, now: Time, id: u64, ino: InodeId) -> bool {
-        let data = surviving_data(&self.core, id);
+        let data = self.core.surviving_data(id);
         data.is_some_and(|data| self.kernel_cache.recall_attributes(now, id, ino, data))
     }
 }

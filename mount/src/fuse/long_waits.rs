@@ -51,9 +51,8 @@ fn run(remote: &Remote, brief_timeout: Duration, is_machine_stopping: fn() -> bo
     let mut dying = BTreeSet::new();
     let mut abandoned = BTreeSet::new();
     loop {
-        let (requests, outage) = remote.run(|server, now| {
-            (server.waiting_requests(now), dfs_client::internal::outage(server.fs.client()))
-        })?;
+        let (requests, outage) = remote
+            .run(|server, now| (server.waiting_requests(now), server.fs.client().outage()))?;
         let is_late = |it: &Waiting| it.age >= SLOW_AFTER && outage >= brief_timeout;
         let is_stopping = requests.iter().any(is_late) && is_machine_stopping();
 

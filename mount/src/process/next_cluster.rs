@@ -8,7 +8,6 @@ use std::time::Duration;
 use std::{io, thread};
 
 use dfs_client::Client;
-use dfs_client::internal::has_foreign_majority;
 use dfs_proto::health::{self, Code, Problem};
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::message::StatusReport;
@@ -64,7 +63,7 @@ pub(super) fn watch_for_saves(
 ) -> io::Result<()> {
     let watch = move || loop {
         thread::sleep(RETRY);
-        let is_outvoted = remote.run(|server, _| has_foreign_majority(server.fs.client()))?;
+        let is_outvoted = remote.run(|server, _| server.fs.client().has_foreign_majority())?;
         if is_outvoted && matches!(find(&nodes, secret.clone()), NextCluster::WithSaves(_)) {
             return remote.run(|server, _| server.fs.set_cluster_has_saves());
         }

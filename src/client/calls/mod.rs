@@ -148,7 +148,7 @@ impl Calls {
         cluster.complete_call(token, Ok(Reply::Query(QueryReply::Done)));
     }
 
-    /// See [`crate::core::query_cache`].
+    /// See [`crate::mount_core::MountCore::query_cache`].
     pub(crate) fn query_cache(
         &mut self,
         cluster: &mut Cluster,
@@ -188,7 +188,7 @@ impl Calls {
         self.begin_write(cluster, Submitted { id, token, call });
     }
 
-    /// See [`crate::core::inspect_attributes`].
+    /// See [`crate::mount_core::Submission::Inspect`].
     pub(crate) fn inspect_attributes(
         &mut self,
         cluster: &mut Cluster,

@@ -241,7 +241,7 @@ impl Calls {
         self.flush_with(cluster, id, token, file, changes);
     }
 
-    /// See [`crate::core::flush_buffers`].
+    /// See [`crate::mount_core::Submission::FlushBuffers`].
     pub(crate) fn flush_buffers(&mut self, cluster: &mut Cluster, token: Token) {
         if self.is_full_for(&Call::Flush) {
             return cluster.complete_call(token, Err(Status::Busy));

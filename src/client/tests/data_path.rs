@@ -44,8 +44,9 @@ fn small_writes_that_are_submitted_together_share_requests() {
     const WRITES: u64 = 100;
     let mut world = World::new();
     let write = |index: u64| write_to(INO, WriteAt::Offset(2 * index), [index as u8 + 1]);
+    world.core.set_time(world.now);
     for index in 1..WRITES {
-        crate::core::submit_with_next(&mut world.core, world.now, 1000 + index, write(index));
+        world.core.start(crate::ids::Token(1000 + index), write(index));
     }
     world.call(write(0)).unwrap();
     for index in 1..WRITES {

@@ -228,7 +228,7 @@ impl Mount {
         self.kernel.state(|state| state.has_parallel_writes = is_allowed);
     }
 
-    pub fn client(&self) -> &dfs_client::Core {
+    pub fn client(&self) -> &dfs_client::internal::MountCore {
         internal::client(&self.fs)
     }
 

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_client::internal::is_creation_unflushed;
 use dfs_node::internal::{
     compression_saving, exceeds_charge, excludes_others, is_suspended, may_buffer,
 };
@@ -87,7 +86,7 @@ impl Checks {
         for process in world.processes.values_mut() {
             let Program::Mount(mount) = &mut process.program else { continue };
             let files = std::mem::take(&mut mount.stores_without_twins).into_iter();
-            let is_in_journal = |ino| is_creation_unflushed(mount.client(), ino);
+            let is_in_journal = |ino| mount.client().is_creation_unflushed(ino);
             stores.extend(files.filter(|(ino, _)| !is_in_journal(*ino)));
         }
 

@@ -277,7 +277,7 @@ impl Run {
 
     fn count_evictions(&mut self) {
         for process in self.world.processes.values() {
-            let client = match &process.program {
+            let client: &dfs_client::Core = match &process.program {
                 Program::Client(client) => client,
                 Program::Mount(mount) => mount.client(),
                 _ => continue,

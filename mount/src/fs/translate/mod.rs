@@ -34,12 +34,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_client::Call;
+use dfs_client::internal::Submission;
 use dfs_proto::internal::mount_commands;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, WriteAt};
 
 use crate::fs::ledger::{Entry, Mark};
@@ -407,12 +409,17 @@ impl Translator {
         self.losses.errors.at_root()
     }
 
-    /// The inode that this call asks about, if it does so for a report of losses.
-    pub(crate) fn traced_inode(&self, id: u64) -> Option<InodeId> {
-        match self.calls.continuation(CallId(id))? {
-            Continuation::TraceLoss { directory, .. } => Some(*directory),
-            Continuation::TraceBeforeChange(deferred) => Some(deferred.ino),
-            _ => None,
+    /// How to submit the call of the [`Effect::Call`] that was polled last. The effect cannot say
+    /// so itself, because its fields are released.
+    pub(crate) fn submission(&self, id: u64, call: Call) -> Submission {
+        let inspect = |ino| Submission::Inspect { ino, freshness: Freshness::Current };
+        match (self.calls.continuation(CallId(id)), self.parts.twin(CallId(id))) {
+            // An fsync must not revoke anything just to locate another directory's loss.
+            (Some(Continuation::TraceLoss { directory, .. }), _) => inspect(*directory),
+            (Some(Continuation::TraceBeforeChange(deferred)), _) => inspect(deferred.ino),
+            (_, Some(twin)) => Submission::Merge { call, twin },
+            _ if self.calls.is_write_next() => Submission::WithNext(call),
+            _ => Submission::Plain(call),
         }
     }
 
@@ -546,16 +553,6 @@ impl Translator {
             self.subtrees.rename_guard.on_reply(Token(*token));
         }
         Some(effect)
-    }
-
-    /// The twin of a write call that is a merge.
-    pub(crate) fn twin(&self, id: u64) -> Option<bytes::Bytes> {
-        self.parts.twin(CallId(id))
-    }
-
-    /// Whether the next effect is a write call.
-    pub(crate) fn is_write_next(&self) -> bool {
-        self.calls.is_write_next()
     }
 
     /// Number of calls in flight.
