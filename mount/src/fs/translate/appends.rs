@@ -10,7 +10,7 @@ use dfs_client::Call;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 
-use super::calls::{Calls, Continuation};
+use super::calls::{CallQueue, Continuation};
 use crate::fs::requests::{Reply, Token};
 
 /// A queued append.
@@ -27,7 +27,7 @@ pub(super) struct Appends(BTreeMap<InodeId, VecDeque<Append>>);
 
 impl Appends {
     /// Submits an append, or queues it behind earlier ones.
-    pub fn begin(&mut self, calls: &mut Calls, ino: InodeId, append: Append) {
+    pub fn begin(&mut self, calls: &mut CallQueue, ino: InodeId, append: Append) {
         match self.0.get_mut(&ino) {
             Some(waiting) => waiting.push_back(append),
             None => {
@@ -39,7 +39,7 @@ impl Appends {
 
     /// Starts the next append. After a failure, all queued appends fail too: the kernel holds the
     /// inode lock during an append, so the queued appends are the rest of the same write.
-    pub fn on_done(&mut self, calls: &mut Calls, ino: InodeId, failure: Option<Status>) {
+    pub fn on_done(&mut self, calls: &mut CallQueue, ino: InodeId, failure: Option<Status>) {
         let next = self.0.get_mut(&ino).and_then(VecDeque::pop_front);
         match (next, failure) {
             (None, _) => _ = self.0.remove(&ino),

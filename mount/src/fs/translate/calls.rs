@@ -355,7 +355,7 @@ impl Continuation {
 
 /// The in-flight calls and the queue of pending effects.
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct CallQueue {
     continuations: IdMap<CallId, Continuation>,
     next_id: u64,
     effects: VecDeque<Effect>,
@@ -364,13 +364,13 @@ pub(super) struct Calls {
     changes: u64,
 }
 
-impl Default for Calls {
+impl Default for CallQueue {
     fn default() -> Self {
-        Calls { continuations: IdMap::default(), next_id: 1, effects: VecDeque::new(), changes: 0 }
+        Self { continuations: IdMap::default(), next_id: 1, effects: VecDeque::new(), changes: 0 }
     }
 }
 
-impl Calls {
+impl CallQueue {
     /// Submits a call. Returns its id.
     pub fn call(&mut self, continuation: Continuation, call: Call) -> CallId {
         self.changes += u64::from(matches!(call, Call::Op(_) | Call::Write { .. }));
@@ -391,7 +391,7 @@ impl Calls {
         self.call(Continuation::Reply { token, kind }, Call::Op(op));
     }
 
-    /// Like [`Calls::op`], for an operation on a directory entry. Maps `Stale` to `NotFound`.
+    /// Like [`CallQueue::op`], for an operation on a directory entry. Maps `Stale` to `NotFound`.
     pub fn entry_op(&mut self, token: Token, kind: ReplyKind, op: Op) {
         self.call(Continuation::EntryOpReply { token, kind }, Call::Op(op));
     }

@@ -43,8 +43,8 @@ pub(crate) struct Batch {
     /// Whether this is the last batch.
     pub end: bool,
     pub directory: Attributes,
-    /// The value of [`Calls::changes`](super::calls::Calls::changes) when the batch arrived. If
-    /// that counter has changed since, the attributes may be stale.
+    /// The value of [`CallQueue::changes`](super::calls::CallQueue::changes) when the batch
+    /// arrived. If that counter has changed since, the attributes may be stale.
     pub changes: u64,
 }
 

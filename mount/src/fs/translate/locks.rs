@@ -13,7 +13,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{LockWait, SetLock};
 
-use super::calls::{CallId, Calls, Continuation, Effect, LockAcquirer};
+use super::calls::{CallId, CallQueue, Continuation, Effect, LockAcquirer};
 use crate::fs::requests::{Handle, Reply, Token};
 
 /// The locks of all open files.
@@ -49,7 +49,7 @@ impl HandleLocks {
     }
 
     /// Whether a blocking lock request through the handle is in flight.
-    pub fn is_waiting(&self, calls: &Calls, handle: Handle) -> bool {
+    pub fn is_waiting(&self, calls: &CallQueue, handle: Handle) -> bool {
         self.waiting.values().any(|id| {
             matches!(calls.continuation(*id),
                 Some(Continuation::Lock { acquirer: Some(acquirer), .. })
@@ -58,14 +58,14 @@ impl HandleLocks {
     }
 
     /// Interrupts the request if it is waiting for a lock.
-    pub fn on_interrupt(&self, calls: &mut Calls, token: Token) {
+    pub fn on_interrupt(&self, calls: &mut CallQueue, token: Token) {
         if let Some(&CallId(id)) = self.waiting.get(&token) {
             calls.effect(Effect::Interrupt { id });
         }
     }
 
     /// Makes all waiting requests fail, unless they have just been granted.
-    pub fn fail_waits(&mut self, calls: &mut Calls) {
+    pub fn fail_waits(&mut self, calls: &mut CallQueue) {
         for (&token, &CallId(id)) in &self.waiting {
             if self.failing.insert(token) {
                 calls.effect(Effect::Interrupt { id });
@@ -112,7 +112,7 @@ impl HandleLocks {
     /// Acquires or releases a lock.
     pub fn set(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         ino: InodeId,
         handle: Handle,
@@ -136,7 +136,7 @@ impl HandleLocks {
     /// Called with the result of [`HandleLocks::set`] or [`HandleLocks::flush`].
     pub fn on_set(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         acquirer: Option<LockAcquirer>,
         result: Result<dfs_client::Reply, Status>,
@@ -155,7 +155,7 @@ impl HandleLocks {
     /// writer that may never call fsync.
     pub fn flush(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         ino: InodeId,
         handle: Handle,
@@ -179,7 +179,7 @@ impl HandleLocks {
     }
 
     /// Handles RELEASE: releases all remaining locks taken through the handle.
-    pub fn release(&mut self, calls: &mut Calls, ino: InodeId, handle: Handle) {
+    pub fn release(&mut self, calls: &mut CallQueue, ino: InodeId, handle: Handle) {
         self.fenced.remove(&handle);
         self.close_errors.remove(&handle);
         for (kind, key) in self.owners.remove(&handle).unwrap_or_default() {

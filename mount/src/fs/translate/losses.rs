@@ -23,7 +23,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 use dfs_proto::wire::namespace::{Query, QueryReply, RenameMode};
 
-use super::calls::{Calls, Continuation};
+use super::calls::{CallQueue, Continuation};
 use super::handles::Handles;
 use super::parents::{Parents, UNKNOWN};
 use super::pending_errors::PendingErrors;
@@ -216,7 +216,7 @@ impl Losses {
     }
 
     /// Continues a directory fsync after its flush of the whole mount.
-    pub(super) fn on_flushed(&self, calls: &mut Calls, token: Token, error: Option<Status>) {
+    pub(super) fn on_flushed(&self, calls: &mut CallQueue, token: Token, error: Option<Status>) {
         match error {
             // The flush has committed everything else, and the marks say who has lost something.
             None | Some(Status::RightLost | Status::Damaged) => self.trace_next(calls, token),
@@ -259,7 +259,7 @@ impl Losses {
     }
 
     /// Replies to a directory fsync once all marks are in place.
-    pub(super) fn trace_next(&self, calls: &mut Calls, token: Token) {
+    pub(super) fn trace_next(&self, calls: &mut CallQueue, token: Token) {
         let Some(directory) = self.errors.next_untraced() else {
             return calls.reply(token, Reply::Done);
         };

@@ -4,8 +4,8 @@
 //! [`Translator::on_done`], and its outputs are [`Effect`]s. Every request gets exactly one reply.
 //!
 //! Submodules own the state for open files, locks, partial writes and setuid/setgid bits. They
-//! submit calls through `Calls`, and [`Translator`] dispatches each result to the submodule that
-//! made the call.
+//! submit calls through `CallQueue`, and [`Translator`] dispatches each result to the submodule
+//! that made the call.
 
 mod appends;
 mod calls;
@@ -51,7 +51,7 @@ use crate::fs::requests::{
     Context, DOT_ENTRIES, Handle, Listing, Reply, Request, Token, WriteKind,
 };
 use appends::{Append, Appends};
-use calls::{CallId, Calls, Continuation, Deferred, PendingCreate};
+use calls::{CallId, CallQueue, Continuation, Deferred, PendingCreate};
 use handles::Batch;
 use locks::HandleLocks;
 use losses::Losses;
@@ -99,7 +99,7 @@ struct WriteRequest {
 /// Turns kernel requests into client calls, and tracks open handles and lookup counts.
 #[derive(Debug)]
 pub struct Translator {
-    calls: Calls,
+    calls: CallQueue,
     opens: Opens,
     locks: HandleLocks,
     appends: Appends,
@@ -117,7 +117,7 @@ pub struct Translator {
 impl Translator {
     pub fn new(options: Options) -> Self {
         Translator {
-            calls: Calls::default(),
+            calls: CallQueue::default(),
             opens: Opens::new(options.may_open),
             locks: HandleLocks::default(),
             appends: Appends::default(),

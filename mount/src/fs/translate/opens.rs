@@ -11,7 +11,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetAttributes};
 
-use super::calls::{Calls, Continuation, PendingCreate, PendingOpen};
+use super::calls::{CallQueue, Continuation, PendingCreate, PendingOpen};
 use super::create_race::{Decision, MayOpen, StaleRetries, decide, is_protected};
 use super::read_only::SnapshotInodes;
 use super::replies::{attributes_of, stale_to_not_found};
@@ -48,7 +48,7 @@ impl Opens {
 
     pub fn open(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         ino: InodeId,
         token: Token,
@@ -71,7 +71,7 @@ impl Opens {
     /// Continues an open once the cluster has confirmed that the file has left its snapshot.
     pub fn on_writable(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         ino: InodeId,
         open: PendingOpen,
@@ -80,7 +80,13 @@ impl Opens {
         self.begin(calls, set_id, ino, open);
     }
 
-    fn begin(&mut self, calls: &mut Calls, set_id: &SetIdBits, ino: InodeId, open: PendingOpen) {
+    fn begin(
+        &mut self,
+        calls: &mut CallQueue,
+        set_id: &SetIdBits,
+        ino: InodeId,
+        open: PendingOpen,
+    ) {
         if self.handles.add_ref(ino) {
             return self.proceed(calls, set_id, ino, open);
         }
@@ -90,7 +96,7 @@ impl Opens {
     /// Handles the result of the client's open call.
     pub fn on_opened(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         ino: InodeId,
         open: PendingOpen,
@@ -104,7 +110,7 @@ impl Opens {
 
     /// Opens a directory without waiting for the open reference. That is safe because the cluster
     /// keeps a removed directory for a short while.
-    pub fn open_directory(&mut self, calls: &mut Calls, token: Token, ino: InodeId) {
+    pub fn open_directory(&mut self, calls: &mut CallQueue, token: Token, ino: InodeId) {
         calls.reply(token, Reply::Opened(self.handles.open_stream(ino)));
         if !self.handles.add_ref(ino) {
             self.handles.on_held(ino);
@@ -113,7 +119,13 @@ impl Opens {
     }
 
     /// Continues an open once the open reference is held, truncating the file if requested.
-    fn proceed(&mut self, calls: &mut Calls, set_id: &SetIdBits, ino: InodeId, open: PendingOpen) {
+    fn proceed(
+        &mut self,
+        calls: &mut CallQueue,
+        set_id: &SetIdBits,
+        ino: InodeId,
+        open: PendingOpen,
+    ) {
         self.handles.on_held(ino);
         let Some(context) = open.truncate else { return self.finish(calls, ino, open) };
         let kill_privileges = context.uid != 0;
@@ -131,7 +143,7 @@ impl Opens {
     /// Handles the result of the `O_TRUNC` truncation.
     pub fn on_truncated(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         ino: InodeId,
         mut open: PendingOpen,
         result: Result<dfs_client::Reply, Status>,
@@ -149,7 +161,7 @@ impl Opens {
         }
     }
 
-    fn finish(&mut self, calls: &mut Calls, ino: InodeId, open: PendingOpen) {
+    fn finish(&mut self, calls: &mut CallQueue, ino: InodeId, open: PendingOpen) {
         let handle = self.handles.finish_open(ino);
         match open.create_reply {
             Some(attributes) => {
@@ -161,13 +173,13 @@ impl Opens {
     }
 
     /// Drops a reference after a close or a failed open.
-    pub fn drop_ref(&mut self, calls: &mut Calls, ino: InodeId) {
+    pub fn drop_ref(&mut self, calls: &mut CallQueue, ino: InodeId) {
         if self.handles.drop_ref(ino) {
             calls.call(Continuation::Background, Call::Close { ino });
         }
     }
 
-    pub fn create(&mut self, calls: &mut Calls, token: Token, creation: Box<PendingCreate>) {
+    pub fn create(&mut self, calls: &mut CallQueue, token: Token, creation: Box<PendingCreate>) {
         let op = creation.op.clone();
         calls.call(Continuation::Create { token, creation }, Call::Op(op));
     }
@@ -175,7 +187,7 @@ impl Opens {
     /// Handles the result of a create, which may have found an existing file.
     pub fn on_created(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         token: Token,
         creation: Box<PendingCreate>,
@@ -202,7 +214,7 @@ impl Opens {
     /// Handles a create that lost the race against another mount.
     fn on_existing(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         token: Token,
         creation: Box<PendingCreate>,
@@ -223,7 +235,7 @@ impl Opens {
     /// Called with the access ACL of the existing file.
     pub fn on_acl(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         token: Token,
         mut creation: Box<PendingCreate>,
@@ -251,7 +263,7 @@ impl Opens {
 
     fn on_checked(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         token: Token,
         creation: Box<PendingCreate>,
@@ -280,7 +292,7 @@ impl Opens {
     /// Called with the attributes of the directory that contains the existing file.
     pub fn on_directory(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         token: Token,
         creation: Box<PendingCreate>,
@@ -300,7 +312,7 @@ impl Opens {
 
     fn open_existing(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         set_id: &SetIdBits,
         token: Token,
         creation: Box<PendingCreate>,
@@ -320,7 +332,7 @@ impl Opens {
 
     fn reject_existing(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         creation: &PendingCreate,
         found: Attributes,
@@ -338,7 +350,7 @@ impl Opens {
     }
 
     /// Handles a failed open, for example of a deleted file or after a timeout.
-    pub fn on_open_failed(&mut self, calls: &mut Calls, open: PendingOpen, status: Status) {
+    pub fn on_open_failed(&mut self, calls: &mut CallQueue, open: PendingOpen, status: Status) {
         match open.creation {
             // The existing file was deleted, so retry the create.
             Some(mut creation) if status == Status::Stale => {
@@ -353,7 +365,7 @@ impl Opens {
         }
     }
 
-    fn fail_open(&mut self, calls: &mut Calls, token: Token, thread: u32, status: Status) {
+    fn fail_open(&mut self, calls: &mut CallQueue, token: Token, thread: u32, status: Status) {
         if status == Status::Stale {
             self.stale_retries.add(thread);
         }

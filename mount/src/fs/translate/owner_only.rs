@@ -29,7 +29,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, SET_GROUP_ID};
 use dfs_proto::wire::namespace::{Op, Query, SetAttributes, SetTime};
 
-use super::calls::{Calls, Continuation, OwnerOnlyChange};
+use super::calls::{CallQueue, Continuation, OwnerOnlyChange};
 use super::replies::ReplyKind;
 use crate::fs::requests::{Context, Privilege, Reply, Token};
 
@@ -47,7 +47,7 @@ impl Default for HasPrivilege {
 
 /// Submits an attribute change, with an ownership precondition if it needs one.
 pub(super) fn submit(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     token: Token,
     kind: ReplyKind,
     context: Context,
@@ -72,7 +72,7 @@ pub(super) fn submit(
 /// Fetches the inode's current owner and group, either before setting setgid or after the ownership
 /// precondition failed.
 pub(super) fn find_owner(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     token: Token,
     kind: ReplyKind,
     change: Box<OwnerOnlyChange>,
@@ -84,7 +84,7 @@ pub(super) fn find_owner(
 /// Handles the result of [`find_owner`]. Submits the change if the caller is the owner, is
 /// privileged, or is only clearing setuid by writing.
 pub(super) fn on_owner(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     has_privilege: HasPrivilege,
     token: Token,
     kind: ReplyKind,

@@ -13,7 +13,7 @@ use dfs_proto::limits::WRITE_PATCHES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{OpReply, WriteAt};
 
-use super::calls::{CallId, Calls, Continuation, Effect};
+use super::calls::{CallId, CallQueue, Continuation, Effect};
 use crate::fs::mmap::diff::{Diff, Writeback};
 use crate::fs::requests::{Reply, Token};
 
@@ -70,7 +70,7 @@ pub(super) struct PartialWrites {
 }
 
 impl PartialWrites {
-    pub fn begin(&mut self, calls: &mut Calls, token: Token, writeback: Writeback) {
+    pub fn begin(&mut self, calls: &mut CallQueue, token: Token, writeback: Writeback) {
         let (in_flight, conflicts) = Default::default();
         self.running.insert(token, Progress { writeback, in_flight, conflicts, failed: None });
         self.advance(calls, token);
@@ -84,7 +84,7 @@ impl PartialWrites {
     /// Handles the result of writing one range.
     pub fn on_part(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         id: CallId,
         result: Result<dfs_client::Reply, Status>,
@@ -101,7 +101,7 @@ impl PartialWrites {
         self.advance(calls, token);
     }
 
-    fn advance(&mut self, calls: &mut Calls, token: Token) {
+    fn advance(&mut self, calls: &mut CallQueue, token: Token) {
         let progress = self.running.get_mut(&token).expect("the writeback is in progress");
         while progress.in_flight.len() < IN_FLIGHT_MAX
             && progress.failed.is_none()

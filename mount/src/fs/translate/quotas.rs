@@ -9,7 +9,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Op, Query};
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 
-use super::calls::{Calls, Continuation};
+use super::calls::{CallQueue, Continuation};
 use super::replies::{ReplyKind, to_reply};
 use crate::fs::requests::{Reply, Request, Token};
 
@@ -17,13 +17,13 @@ use crate::fs::requests::{Reply, Request, Token};
 const QUOTA_XATTR: &[u8] = b"trusted.dfs.quota";
 
 /// Starts a statfs(2) for this inode.
-pub(super) fn statfs(calls: &mut Calls, token: Token, ino: InodeId) {
+pub(super) fn statfs(calls: &mut CallQueue, token: Token, ino: InodeId) {
     calls.call(Continuation::Space { token }, Call::Query(Query::SpaceIn(Needs(ino))));
 }
 
 /// Replies to statfs(2). Falls back to cluster-wide totals if the cluster lacks quota support.
 pub(super) fn on_statfs(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     token: Token,
     result: Result<dfs_client::Reply, Status>,
 ) {
@@ -37,7 +37,7 @@ pub(super) fn on_statfs(
 /// Handles a request for the quota xattr, or returns `false` for any other request. Fails with
 /// `InvalidArgument` if the new value is malformed.
 pub(super) fn handle_xattr(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     token: Token,
     request: &Request,
 ) -> Result<bool, Status> {

@@ -28,7 +28,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, Query, RemoveTree, RenameMode};
 
-use super::calls::{Calls, Continuation, Promotion, SnapdirLookup, SnapdirStep};
+use super::calls::{CallQueue, Continuation, Promotion, SnapdirLookup, SnapdirStep};
 use super::replies::{ReplyKind, attributes_of};
 use crate::fs::requests::{Context, Reply, Token};
 
@@ -84,7 +84,7 @@ impl Snapshots {
     /// Starts a snapshot directory lookup, or returns `false` if `name` is not the `snapdir=` name.
     pub fn look_up(
         &self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         context: Context,
         directory: InodeId,
@@ -146,7 +146,7 @@ impl Snapshots {
     /// that race harms only the user who does it.
     pub fn begin_promotion(
         &self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         token: Token,
         owner: Option<u32>,
         rename: &Op,
@@ -163,7 +163,7 @@ impl Snapshots {
 
 /// Handles the result of a call made for [`Snapshots::begin_promotion`].
 pub(super) fn on_promotion_step(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     promotion: Box<Promotion>,
     result: Result<dfs_client::Reply, Status>,
 ) {
@@ -189,7 +189,7 @@ pub(super) fn on_promotion_step(
 /// Advances a snapshot directory lookup. Returns the entry once it is found.
 pub(super) fn on_step(
     snapshots: &Snapshots,
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     lookup: SnapdirLookup,
     result: Result<dfs_client::Reply, Status>,
 ) -> Option<dfs_client::Reply> {

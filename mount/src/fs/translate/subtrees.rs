@@ -25,7 +25,7 @@ use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, Query, RemoveTree, Totals};
 
-use super::calls::{Calls, Continuation, SubtreeCall, SubtreeStep};
+use super::calls::{CallQueue, Continuation, SubtreeCall, SubtreeStep};
 use super::readable::{ReadableCheck, owner_access};
 use super::rename_guard::RenameGuard;
 use super::replies::{ReplyKind, attributes_of, stale_to_not_found};
@@ -97,7 +97,7 @@ impl Subtrees {
     /// Handles a request, or returns `false` if it has its ordinary meaning.
     pub fn handle(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         snapshots: &Snapshots,
         token: Token,
         context: Context,
@@ -177,7 +177,7 @@ impl Subtrees {
 
     pub fn begin(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         snapshots: &Snapshots,
         token: Token,
         context: Context,
@@ -235,7 +235,7 @@ impl Subtrees {
 
     /// Takes the snapshot for a `mkdir` that was not announced. Since root in a container can
     /// create a snapshot directory, these must count against its quota too.
-    pub fn snapshot(&self, calls: &mut Calls, token: Token, context: Context, op: Op) {
+    pub fn snapshot(&self, calls: &mut CallQueue, token: Token, context: Context, op: Op) {
         match &op {
             Op::Fork(Needs(fork))
                 if context.uid == 0 && !(self.identify.controls_quotas)(&context) =>
@@ -252,7 +252,7 @@ impl Subtrees {
     /// Continues with the result of a call. Returns the new entry, if that is to be the reply.
     pub fn on_step(
         &mut self,
-        calls: &mut Calls,
+        calls: &mut CallQueue,
         mut call: Box<SubtreeCall>,
         result: Result<dfs_client::Reply, Status>,
     ) -> Result<Option<dfs_client::Reply>, Status> {

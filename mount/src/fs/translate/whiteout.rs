@@ -14,13 +14,13 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, RenameMode};
 
-use super::calls::{Calls, Continuation, Whiteout};
+use super::calls::{CallQueue, Continuation, Whiteout};
 use super::replies::stale_to_not_found;
 use crate::fs::requests::{Context, Reply, Token};
 
 /// Starts `rename`, whose source is `name` in `parent`.
 pub(super) fn begin(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     token: Token,
     context: Context,
     parent: InodeId,
@@ -55,7 +55,7 @@ pub(super) fn begin(
 
 /// Handles the result of one step and starts the next.
 pub(super) fn on_step(
-    calls: &mut Calls,
+    calls: &mut CallQueue,
     token: Token,
     mut whiteout: Whiteout,
     result: Result<dfs_client::Reply, Status>,
