@@ -4,7 +4,7 @@ use super::binaries::{Binaries, Purpose};
 use super::hosts::Host;
 use super::network;
 use super::parallel::{CONNECTIONS_MAX, parallel, print_status};
-use super::protocol::{Job, Reply, Request};
+use super::protocol::{JobSpec, Reply, Request};
 use super::session::{Session, Setup};
 use super::state_dir;
 use crate::failure::Failure;
@@ -26,7 +26,7 @@ pub struct Connections {
 
 impl Connections {
     /// `recorded` has the remote hosts as `dfs up` knew them. They are contacted too.
-    pub fn open(job: &Job, recorded: &[Host]) -> Result<Connections, Failure> {
+    pub fn open(job: &JobSpec, recorded: &[Host]) -> Result<Connections, Failure> {
         let setup = Setup {
             ssh: job.ssh.clone(),
             binaries: Binaries::local().map_err(Failure::new)?,

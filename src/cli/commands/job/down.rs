@@ -7,7 +7,7 @@ use dfs_runtime::internal::{inherited_job, working_mount};
 
 use super::allocation;
 use super::parallel::print_status;
-use super::protocol::Job;
+use super::protocol::JobSpec;
 use super::save;
 use super::ssh::Ssh;
 use super::state_dir::{self, Record};
@@ -77,7 +77,7 @@ pub fn run(options: &Down) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let job = Job { directory, hosts, ssh, no_mount: record.is_some_and(|it| it.job.no_mount) };
+    let job = JobSpec { directory, hosts, ssh, no_mount: record.is_some_and(|it| it.job.no_mount) };
     if let Some(target) = &options.save {
         save::run(&job, target)?;
     }

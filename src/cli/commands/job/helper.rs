@@ -32,7 +32,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::mapped_stores;
 use super::network;
-use super::protocol::{Greeting, IDLE_TIMEOUT, Job, MountEnd, Reply, Request};
+use super::protocol::{Greeting, IDLE_TIMEOUT, JobSpec, MountEnd, Reply, Request};
 use super::scheduler;
 use super::state_dir::{self, Record, StateDir};
 use crate::commands::{mount_risks, shutdown, sync, unmount};
@@ -214,7 +214,7 @@ impl Helper {
 
     fn claim(
         &mut self,
-        job: Job,
+        job: JobSpec,
         own: Option<usize>,
         secret: &str,
         mounts: bool,

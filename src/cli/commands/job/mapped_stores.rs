@@ -17,7 +17,7 @@ use dfs_runtime::timeout::Timeout;
 
 use super::connections::Connections;
 use super::parallel::{UNLIMITED, parallel, print_status};
-use super::protocol::{Job, Reply, Request};
+use super::protocol::{JobSpec, Reply, Request};
 use crate::commands::mount_risks;
 use crate::failure::Failure;
 use crate::host::process::pids;
@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Has all mounts write their mapped pages back. Returns the names of those that have not within
 /// the default grace period.
-pub fn write_back_everywhere(job: &Job, client: &Client) -> Result<Option<String>, Failure> {
+pub fn write_back_everywhere(job: &JobSpec, client: &Client) -> Result<Option<String>, Failure> {
     let mut timeout = Timeout::new(REVOKE_AFTER).with_step(REVOKE_AFTER);
     let mut done = Vec::new();
     let mut has_tried = false;

@@ -20,7 +20,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The information needed to stop a job's cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Job {
+pub struct JobSpec {
     /// The mount point on every host. With `--no-mount`, it only names the job.
     pub directory: PathBuf,
     pub hosts: Vec<Host>,
@@ -36,7 +36,7 @@ pub struct Job {
 pub enum Request {
     /// Check the host's prerequisites, lock the state directory, and store the job's record.
     Claim {
-        job: Job,
+        job: JobSpec,
         /// This machine's index in `job.hosts`, if it is one of the hosts.
         own: Option<usize>,
         secret: String,

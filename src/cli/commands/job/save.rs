@@ -12,7 +12,7 @@ use dfs_runtime::timeout::Timeout;
 
 use super::mapped_stores;
 use super::parallel::print_status;
-use super::protocol::Job;
+use super::protocol::JobSpec;
 use super::state_dir::{self, Record};
 use crate::commands::mount_risks::{self, SilentMounts};
 use crate::commands::save::report::PARTIAL_LINE;
@@ -38,7 +38,7 @@ pub fn prepare(target: &Path, point: Option<&Path>) -> Result<(), Failure> {
 }
 
 /// Saves the job into `target`. After a failure, the cluster must keep running.
-pub fn run(job: &Job, target: &Path) -> Result<(), Failure> {
+pub fn run(job: &JobSpec, target: &Path) -> Result<(), Failure> {
     let record =
         state_dir::records().into_iter().find(|record| record.job.directory == job.directory);
     let directory = job.directory.display();
@@ -59,7 +59,7 @@ pub fn run(job: &Job, target: &Path) -> Result<(), Failure> {
 
 /// Saves until no mount's changes are missing. It saves before it waits for one, because a
 /// scheduler may kill the job at any time now.
-fn save_completely(job: &Job, record: &Record, target: &Path) -> Result<(), String> {
+fn save_completely(job: &JobSpec, record: &Record, target: &Path) -> Result<(), String> {
     let client = record.connect().map_err(|why| format!("cannot save: {why}"))?;
     let mut is_written_back = false;
 

@@ -30,7 +30,7 @@ use nix::unistd::{Pid, geteuid};
 use serde::{Deserialize, Serialize};
 
 use super::hosts::Host;
-use super::protocol::Job;
+use super::protocol::JobSpec;
 use crate::failure::error_text;
 use crate::host::identity;
 use crate::host::process::{pids, program_name, shares_namespaces, start_time, user_of};
@@ -57,7 +57,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The description of a job that each host stores, as JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
-    pub job: Job,
+    pub job: JobSpec,
     /// This machine's index in `job.hosts`, if it is one of the hosts.
     pub own: Option<usize>,
     /// The mount point on this host: the job's directory with symlinks resolved. Empty if the job

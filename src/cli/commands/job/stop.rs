@@ -12,7 +12,7 @@ use dfs_proto::wire::internal::mount_risks::MountAtRisk;
 use super::connections::{Connections, THIS_MACHINE};
 use super::hosts::Host;
 use super::parallel::{UNLIMITED, parallel, print_status};
-use super::protocol::{Job, MountEnd, Reply, Request};
+use super::protocol::{JobSpec, MountEnd, Reply, Request};
 use super::state_dir::{self, Record};
 use super::verdict::{HostReport, hosts_with_losses};
 use crate::failure::Failure;
@@ -30,16 +30,16 @@ pub struct Stopped {
 }
 
 /// Removes this machine, which needs no ssh, from the hosts of a job that it has started.
-pub fn without_local_host(job: Job) -> Job {
+pub fn without_local_host(job: JobSpec) -> JobSpec {
     let record = state_dir::records().into_iter().find(|record| record.job == job);
-    Job { hosts: record.as_ref().map_or(job.hosts, Record::remote_hosts), ..job }
+    JobSpec { hosts: record.as_ref().map_or(job.hosts, Record::remote_hosts), ..job }
 }
 
 /// Stops the cluster on the job's hosts and on this machine.
 ///
 /// `recorded` has the remote hosts as `dfs up` knew them. They are contacted too, so that an
 /// incomplete `--hosts` leaves nothing running.
-pub fn stop(job: &Job, recorded: &[Host]) -> Result<Stopped, Failure> {
+pub fn stop(job: &JobSpec, recorded: &[Host]) -> Result<Stopped, Failure> {
     // Finish the teardown even after Ctrl-C or another signal. It takes only seconds, and stopping
     // halfway could leave processes running on other hosts.
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
@@ -64,7 +64,7 @@ pub fn stop(job: &Job, recorded: &[Host]) -> Result<Stopped, Failure> {
 }
 
 /// Stops the mounts, and returns a report for each host that may have had one.
-fn unmount(hosts: &mut Connections, job: &Job) -> Vec<HostReport> {
+fn unmount(hosts: &mut Connections, job: &JobSpec) -> Vec<HostReport> {
     let request = Request::Unmount { directory: job.directory.clone() };
     let mut reports = parallel(&mut hosts.connected, UNLIMITED, |(name, session)| {
         let end = match session.request(&request).inspect_err(|why| print_status(name, why)) {
@@ -104,7 +104,7 @@ fn audit(hosts: &mut Connections) -> Result<Vec<MountAtRisk>, String> {
 }
 
 /// Closing a session makes its helper kill the node and remove the job's files.
-fn close(hosts: Connections, job: &Job) -> Result<(), Failure> {
+fn close(hosts: Connections, job: &JobSpec) -> Result<(), Failure> {
     let results = parallel(hosts.connected, UNLIMITED, |(name, it)| (name, it.close()));
 
     let mut unconfirmed = hosts.unreachable;

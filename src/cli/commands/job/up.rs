@@ -20,7 +20,7 @@ use super::helper;
 use super::hosts::Host;
 use super::network;
 use super::parallel::{CONNECTIONS_MAX, UNLIMITED, parallel, print_status};
-use super::protocol::{Job, Reply, Request};
+use super::protocol::{JobSpec, Reply, Request};
 use super::save;
 use super::scheduler;
 use super::session::{Session, Setup};
@@ -76,7 +76,11 @@ struct Startup<'a> {
 
 /// Starts a cluster on all hosts. With `runs_here`, this machine uses the cluster too, even if it
 /// is not one of the hosts. `save_target` is checked before anything starts.
-pub fn start(options: &Up, runs_here: bool, save_target: Option<&Path>) -> Result<Job, Failure> {
+pub fn start(
+    options: &Up,
+    runs_here: bool,
+    save_target: Option<&Path>,
+) -> Result<JobSpec, Failure> {
     let hosts = allocation::hosts(&options.start.hosts)?.ok_or_else(|| {
         let message = "no hosts specified; use --hosts a,b,c or --hosts-file FILE, or run this in \
             a Slurm, PBS, LSF or Grid Engine job";
@@ -128,11 +132,16 @@ pub fn start(options: &Up, runs_here: bool, save_target: Option<&Path>) -> Resul
 }
 
 impl Startup<'_> {
-    fn run(&mut self, hosts: Vec<Host>, setup: &Setup, runs_here: bool) -> Result<Job, Failure> {
+    fn run(
+        &mut self,
+        hosts: Vec<Host>,
+        setup: &Setup,
+        runs_here: bool,
+    ) -> Result<JobSpec, Failure> {
         self.connect(hosts, setup)?;
         let names = self.members.iter().map(advertised_host);
         let directory = self.directory.clone();
-        let job = Job {
+        let job = JobSpec {
             directory,
             hosts: names.collect(),
             ssh: setup.ssh.clone(),

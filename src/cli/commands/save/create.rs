@@ -76,7 +76,7 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
     };
     let expects_loss = options.partial && health::lost_chunks(&cluster.report) > 0;
     let pin_file = pins::begin_save(store)?.filter(|_| !expects_loss);
-    let saved = Job { store, path, top, options, repository, cluster, pin_file }.save(&disk)?;
+    let saved = SaveRun { store, path, top, options, repository, cluster, pin_file }.save(&disk)?;
     if let Err(status) = history::record(store, path.absolute().display(), &location, options.every)
         && options.every.is_some()
     {
@@ -96,7 +96,7 @@ fn act_as_saver(target: &Path, report: &StatusReport) -> Option<ActingUser> {
     })
 }
 
-struct Job<'a> {
+struct SaveRun<'a> {
     store: &'a Store,
     path: &'a TreePath,
     top: Attributes,
@@ -107,7 +107,7 @@ struct Job<'a> {
     pin_file: Option<InodeId>,
 }
 
-impl Job<'_> {
+impl SaveRun<'_> {
     /// Makes attempts until one succeeds, or nothing is left to do differently.
     fn save(mut self, disk: &Disk) -> Result<Saved, Failure> {
         let mut next_keep = self.options.keep.map(Keep::newest);
@@ -144,7 +144,7 @@ impl Job<'_> {
     }
 
     fn attempt(&self) -> Result<Saved, AttemptError> {
-        let Job { store, path, options, repository, cluster, .. } = self;
+        let SaveRun { store, path, options, repository, cluster, .. } = self;
         let time = repository::now_after(options.previous.map_or("", |save| &save.name));
         let space = store.space()?;
         let map = fit::expected_map(store.map()?, &cluster.report.members);
@@ -236,7 +236,7 @@ impl Job<'_> {
         snapshots: user_snapshots::Found,
         last: Option<&Manifest>,
     ) -> Result<(Manifest, Saved, ListTotals), AttemptError> {
-        let Job { store, path, top, options, .. } = *self;
+        let SaveRun { store, path, top, options, .. } = *self;
         let cluster = self.cluster.report.cluster.to_string();
         // Fingerprints hold inode numbers and versions, which even a recovered cluster may reuse.
         let previous = last.filter(|last| last.cluster == cluster && last.chunks);
