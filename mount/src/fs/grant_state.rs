@@ -23,7 +23,7 @@ pub(super) struct Grant {
     pub barrier: Option<u64>,
     /// The files that were taken out of `files` to drop their pages around held reads.
     pub partly_locked: Vec<InodeId>,
-    /// The value for [`Grants::checked`] if the grant succeeds.
+    /// The value for [`LockGrants::checked`] if the grant succeeds.
     pub acquisitions: Option<u64>,
 }
 
@@ -49,7 +49,7 @@ impl Grant {
 
 /// The grants in progress.
 #[derive(Debug, Default)]
-pub(super) struct Grants {
+pub(super) struct LockGrants {
     pub by_token: BTreeMap<u64, Grant>,
     /// A directory that has been delegated to this mount since the last grant in it. No other mount
     /// can have released a lock there.
@@ -60,7 +60,7 @@ pub(super) struct Grants {
     pub late_sizes: LateSizes,
 }
 
-impl Grants {
+impl LockGrants {
     pub fn is_empty(&self) -> bool {
         self.by_token.is_empty()
     }

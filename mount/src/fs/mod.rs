@@ -53,7 +53,7 @@ use crate::fs::requests::{CachePolicy, KernelInvalidation, Listing, Reply};
 use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
 use failed_writes::FailedWrites;
-use grant_state::Grants;
+use grant_state::LockGrants;
 use kernel_cache::names::check_state::NameCheck;
 use kernel_cache::names::rename_race::RenameRaces;
 use mmap::Mappings;
@@ -93,7 +93,7 @@ pub struct Fs {
     /// The client's last known [`MountCore::progress_count`].
     progress_seen: u64,
     order: RequestOrder,
-    grants: Grants,
+    grants: LockGrants,
     /// The requests that have begun to wait for a barrier during the latest request or since.
     newly_blocked: Vec<u64>,
     failed_writes: FailedWrites,
@@ -146,7 +146,7 @@ impl Fs {
             progress_seen: 0,
             translator: Translator::new(options),
             order: RequestOrder::default(),
-            grants: Grants::default(),
+            grants: LockGrants::default(),
             newly_blocked: Vec::new(),
             failed_writes: FailedWrites::default(),
             rename_races: RenameRaces::default(),

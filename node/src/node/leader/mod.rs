@@ -45,7 +45,6 @@ use super::replication::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, Effect, Namespace, owner_of};
 use admission::Admission;
 use clients::evictions::Evictions;
-use clients::grants::Grants;
 use clients::hot_directories::HotDirectories;
 use clients::open_files::OpenFiles;
 use clients::refusals::Refusals;
@@ -53,6 +52,7 @@ use clients::roster::Roster;
 use clients::save_snapshots::SaveSnapshots;
 use clients::sessions::Renewal;
 use clients::shortage::Shortage;
+use clients::upload_turns::UploadTurns;
 use cluster::departures::Departures;
 use cluster::level::FirstClients;
 use cluster::members::Members;
@@ -89,7 +89,7 @@ pub struct Leader {
     pub removals: Removals,
     leak_check: LeakCheck,
     deletions: Deletions,
-    grants: Grants,
+    upload_turns: UploadTurns,
     shortage: Shortage,
     evictions: Evictions,
     reads: Reads,
@@ -130,7 +130,7 @@ impl Leader {
             removals: Removals::default(),
             leak_check: LeakCheck::default(),
             deletions: Deletions::default(),
-            grants: Grants::default(),
+            upload_turns: UploadTurns::default(),
             shortage: Shortage::default(),
             evictions: Evictions::default(),
             reads: Reads::default(),
@@ -388,7 +388,7 @@ impl Leader {
             locks.recall(io, &metadata.namespace, *ino, |holder| holder.session != session);
         }
         if let Op::WriteIf(Needs(write)) = op {
-            self.grants.on_commit(write);
+            self.upload_turns.on_commit(write);
         }
         self.admission.admit(io, metadata, reply_to, command, dependency);
     }
@@ -835,8 +835,8 @@ impl Leader {
         if let Command::Request { op: Op::WriteIf(Needs(write)), .. } = command {
             let recalls = &self.admission.caching.queue.recalls;
             if result != Err(Status::MissingReceipts) {
-                self.grants.release(write);
-            } else if !self.grants.acquire(io.now, namespace, write, &recalls.sessions()) {
+                self.upload_turns.release(write);
+            } else if !self.upload_turns.acquire(io.now, namespace, write, &recalls.sessions()) {
                 return Err(Status::TooEarly);
             }
         }

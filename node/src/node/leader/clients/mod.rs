@@ -2,7 +2,6 @@
 //! directories.
 
 pub(crate) mod evictions;
-pub(crate) mod grants;
 pub(crate) mod hot_directories;
 pub(crate) mod locks;
 pub(crate) mod mount_risks;
@@ -12,3 +11,4 @@ pub(crate) mod roster;
 pub(crate) mod save_snapshots;
 pub(crate) mod sessions;
 pub(crate) mod shortage;
+pub(crate) mod upload_turns;

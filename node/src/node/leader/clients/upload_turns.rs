@@ -22,14 +22,14 @@ struct Turn {
 }
 
 #[derive(Default)]
-pub struct Grants {
+pub struct UploadTurns {
     /// By the first upload of the commit.
     granted: BTreeMap<UploadId, Turn>,
     /// The sessions that wait for a turn, and when each loses its place unless it asks again.
     waiting: VecDeque<(SessionId, Time)>,
 }
 
-impl Grants {
+impl UploadTurns {
     /// Called when a write arrives.
     pub fn on_commit(&mut self, write: &WriteIf) {
         let first = write.chunks.first();
