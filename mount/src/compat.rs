@@ -9,7 +9,7 @@ use dfs_proto::types::{Attributes, Cookie, InodeId};
 use dfs_proto::wire::namespace::DirectoryEntry;
 
 use crate::fs::mmap::diff::{Diff, Writeback};
-use crate::fs::mmap::request_state::{RequestState, RequestStates};
+use crate::fs::mmap::page_request::{PageRequest, PageRequests};
 use crate::fs::requests::{Handle, Reply, Token};
 
 pub use crate::fs::mmap::reservations as mapped_space;
@@ -29,7 +29,7 @@ pub mod guard {
 }
 
 pub mod mapped_pages {
-    pub use crate::fs::mmap::request_state::PageChange;
+    pub use crate::fs::mmap::page_request::PageChange;
     pub use crate::fs::mmap::twins::Twins as MappedPages;
 }
 
@@ -108,7 +108,7 @@ impl mapped_pages::MappedPages {
 impl mapped_space::MappedSpace {
     pub fn on_reply(
         &mut self,
-        (token, state): (u64, &mut RequestState),
+        (token, state): (u64, &mut PageRequest),
         reply: &Reply,
         may_have_holes: impl Fn(InodeId) -> bool,
     ) -> Option<u64> {
@@ -125,7 +125,7 @@ impl mapped_space::MappedSpace {
     pub fn on_space(
         &mut self,
         now: Time,
-        (token, states): (u64, &RequestStates),
+        (token, states): (u64, &PageRequests),
         result: Result<dfs_client::Reply, Status>,
     ) -> Option<mapped_space::SpaceOutcome> {
         self.on_reservation(now, token, states, result)

@@ -20,8 +20,8 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use crate::fs::request_state::{RequestState, RequestStates};
 use crate::fs::requests::{Handle, Reply, Request};
+use crate::fs::tracked_request::{TrackedRequest, TrackedRequests};
 
 /// Maximum number of tracked threads. The kernel's truncation immediately follows the failed write,
 /// so few threads need tracking at a time.
@@ -67,8 +67,8 @@ impl FailedWrites {
     /// Observes a request, and returns whether it is a kernel-initiated truncation.
     pub fn on_request(
         &mut self,
-        states: &mut RequestStates,
-        state: &mut RequestState,
+        states: &mut TrackedRequests,
+        state: &mut TrackedRequest,
         request: &Request,
     ) -> bool {
         if let Request::Write { ino, .. } = request {
@@ -88,7 +88,7 @@ impl FailedWrites {
 
     pub fn on_reply(
         &mut self,
-        &RequestState { thread, written, .. }: &RequestState,
+        &TrackedRequest { thread, written, .. }: &TrackedRequest,
         reply: &Reply,
     ) {
         if let (Some(ino), Reply::Error(_)) = (written, reply) {
@@ -122,8 +122,8 @@ mod tests {
         let truncate = Request::Truncate { ino, handle, set: SetAttributes::default() };
         for sends_getxattr in [false, true] {
             let mut writes = FailedWrites::default();
-            let mut states = RequestStates::default();
-            let new = || RequestState { thread: THREAD, ..RequestState::default() };
+            let mut states = TrackedRequests::default();
+            let new = || TrackedRequest { thread: THREAD, ..TrackedRequest::default() };
             let mut first = new();
             writes.on_request(&mut states, &mut first, &write);
             states.insert(1, first);

@@ -35,8 +35,8 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use super::call_owner::CallOwner;
 use super::grant_state::Grant;
 use super::mmap::barriers::{Pending, parts_around};
-use super::request_state::Reread;
 use super::requests::{KernelInvalidation, Reply};
+use super::tracked_request::Reread;
 use super::{Fs, with_leases};
 
 impl Fs {
@@ -77,7 +77,7 @@ impl Fs {
             return self.begin_grant(now, token, Grant::new(reply, read.ino, files));
         };
         self.start_after(delayed, Pending::new(token, read.context, read.request.clone()));
-        self.request_states.entry(token).or_default().reread = Some(read);
+        self.tracked_requests.entry(token).or_default().reread = Some(read);
         // Its step 2 may be blocked on the pages of this read, so start that again.
         if self.grants.take_barrier_of(delayed) {
             let grant = self.pending_grant(delayed);

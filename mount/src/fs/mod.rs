@@ -29,10 +29,10 @@ mod readers;
 pub(crate) mod recorder;
 mod request_order;
 mod request_path;
-mod request_state;
 pub mod requests;
 mod risk_reports;
 mod routing;
+mod tracked_request;
 pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -48,8 +48,8 @@ use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
 use crate::fs::kernel_cache::{KernelCache, Leases, SizeExtension};
-use crate::fs::request_state::RequestStates;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Listing, Reply};
+use crate::fs::tracked_request::TrackedRequests;
 use crate::fs::translate::{Options, ReadOnlyProbe, Translator};
 use call_owner::CallOwner;
 use failed_writes::FailedWrites;
@@ -86,7 +86,7 @@ pub struct Fs {
     core: MountCore,
     translator: Translator,
     pub(crate) kernel_cache: KernelCache,
-    request_states: RequestStates,
+    tracked_requests: TrackedRequests,
     /// Number of interventions by each safeguard.
     safeguard_actions: BTreeMap<&'static str, u64>,
     pub(crate) mappings: Mappings,
@@ -140,7 +140,7 @@ impl Fs {
         Fs {
             core,
             kernel_cache,
-            request_states: RequestStates::default(),
+            tracked_requests: TrackedRequests::default(),
             safeguard_actions: BTreeMap::new(),
             mappings: Mappings::new(&config, options.uses_mapping),
             progress_seen: 0,

@@ -12,8 +12,8 @@ use dfs_proto::wire::namespace::Query;
 
 use super::call_owner::CallOwner;
 use super::mmap::barriers::Pending;
-use super::request_state::{RequestState, Reread};
 use super::requests::{Context, Reply, Request, Token};
+use super::tracked_request::{Reread, TrackedRequest};
 use super::{Fs, grant_state, max_replicas, with_leases};
 
 impl Fs {
@@ -82,9 +82,9 @@ impl Fs {
     }
 
     fn track_writes_and_locks(&mut self, token: u64, context: Context, request: &mut Request) {
-        let mut state = RequestState { thread: context.pid, ..RequestState::default() };
+        let mut state = TrackedRequest { thread: context.pid, ..TrackedRequest::default() };
         let is_kernel_truncation =
-            self.failed_writes.on_request(&mut self.request_states, &mut state, request);
+            self.failed_writes.on_request(&mut self.tracked_requests, &mut state, request);
         if is_kernel_truncation && let Request::Truncate { ino, .. } = *request {
             // Skip the truncation and reply with the actual size.
             self.count_safeguard("failed_writes");
@@ -93,7 +93,7 @@ impl Fs {
 
         state.locked = grant_state::locked_inode(request);
         if state.written.is_some() || state.locked.is_some() {
-            self.request_states.insert(token, state);
+            self.tracked_requests.insert(token, state);
         }
     }
 
@@ -118,7 +118,7 @@ impl Fs {
         });
         if let (Some(old), &Request::Read { ino, .. }) = (old, request) {
             let reread = Reread { ino, context, request: request.clone(), old };
-            self.request_states.entry(token).or_default().reread = Some(reread.into());
+            self.tracked_requests.entry(token).or_default().reread = Some(reread.into());
         }
     }
 
@@ -225,7 +225,7 @@ impl Fs {
 
     /// Called when the reply is ready. It may have to wait for a grant, or for space.
     pub(super) fn finish_request(&mut self, now: Time, token: u64, reply: Reply) {
-        if let Some(state) = self.request_states.get_mut(&token) {
+        if let Some(state) = self.tracked_requests.get_mut(&token) {
             if let Some(ino) = state.locked.take()
                 && !matches!(reply, Reply::Error(_))
             {
@@ -256,7 +256,7 @@ impl Fs {
 
         self.readers.on_reply(&mut self.core, now, token, &reply);
         self.order.on_reply(token);
-        if let Some(state) = self.request_states.remove(&token) {
+        if let Some(state) = self.tracked_requests.remove(&token) {
             self.failed_writes.on_reply(&state, &reply);
         }
         let twinned = match self.mappings.tracks(token) {
@@ -282,7 +282,7 @@ impl Fs {
         // Permissions were checked at the open.
         let context = Context { uid: 0, gid: 0, pid: thread };
 
-        self.request_states.remove(&token);
+        self.tracked_requests.remove(&token);
         self.track_pages(now, token, context, &read);
         self.start_in_order(now, Pending::new(token, context, read));
     }

@@ -13,8 +13,8 @@ use super::call_owner::CallOwner;
 use super::kernel_cache::{CacheOutput, Timeout};
 use super::mmap::barriers::Barriers;
 use super::mmap::block_counts::cover_stores;
-use super::request_state::RequestState;
 use super::requests::{Reply, Token};
+use super::tracked_request::TrackedRequest;
 use super::translate::Effect;
 use super::{Fs, FsOutput, with_leases};
 
@@ -188,7 +188,7 @@ impl Fs {
         match reply {
             Reply::Entry(file) | Reply::Created(_, file) => self.on_forget(file.ino, 1),
             Reply::Written(_) => {
-                let state = RequestState { thread, written: ino, ..RequestState::default() };
+                let state = TrackedRequest { thread, written: ino, ..TrackedRequest::default() };
                 self.failed_writes.on_reply(&state, &Reply::Error(Status::TimedOut));
             }
             _ => {}

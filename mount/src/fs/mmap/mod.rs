@@ -31,8 +31,8 @@ mod exclusive_locks;
 pub(super) mod interface;
 mod ordering;
 mod page_bitmap;
+pub(crate) mod page_request;
 mod pages;
-pub(crate) mod request_state;
 pub mod reservations;
 mod space;
 mod stores;
@@ -62,7 +62,7 @@ use barriers::{Barriers, Blocked};
 use claims::Claims;
 use exclusive_locks::ExclusiveLocks;
 use interface::{Action, Facts, Purpose};
-use request_state::RequestStates;
+use page_request::PageRequests;
 use reservations::{MappedSpace, UsesMapping};
 use twins::Twins;
 use writeback_queue::WritebackQueue;
@@ -93,7 +93,7 @@ pub(crate) struct Mappings {
     barriers: Barriers,
     locks: ExclusiveLocks,
     /// The requests in flight that [involve](Mappings::involves) mappings.
-    requests: RequestStates,
+    requests: PageRequests,
     sessions_lost: u64,
     /// Deliberate bugs, which the simulator must catch.
     leaves_stores_behind: bool,

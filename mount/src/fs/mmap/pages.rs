@@ -22,7 +22,7 @@ use dfs_proto::wire::internal::store_claims::EXCLUSIVE_CLAIMS_SINCE;
 use super::Mappings;
 use super::barriers::{Awaited, Blocked, Pending};
 use super::interface::{Action, Facts, FileFacts, WriteDelegation};
-use super::request_state::{PageChange, RequestState};
+use super::page_request::{PageChange, PageRequest};
 use crate::fs::kernel_cache::DrainScope;
 use crate::fs::requests::{Handle, Reply, Request, WriteKind};
 
@@ -49,7 +49,7 @@ impl Mappings {
         thread: u32,
         request: &Request,
     ) -> Option<Vec<u8>> {
-        let mut state = RequestState { thread, ..RequestState::default() };
+        let mut state = PageRequest { thread, ..PageRequest::default() };
         let mut old = None;
         match *request {
             Request::Write { .. } if (facts.is_direct_write)(request) => {}
@@ -112,7 +112,7 @@ impl Mappings {
         self.locks.on_reply(token, reply);
         let change = self.requests.remove(&token)?.pages;
         if let Some(detached) = self.writebacks.get(token) {
-            let state = RequestState { written_back: Some(detached.ino), ..Default::default() };
+            let state = PageRequest { written_back: Some(detached.ino), ..Default::default() };
             self.requests.insert(token, state);
         }
 

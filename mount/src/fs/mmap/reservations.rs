@@ -29,7 +29,7 @@ use dfs_proto::types::{ByteRange, InodeId};
 use crate::fs::mmap::barriers::parts_around;
 use crate::fs::mmap::diff::Diff;
 use crate::fs::mmap::page_bitmap::{GROUP_PAGES, Pages, contains, set};
-use crate::fs::mmap::request_state::{RequestState, RequestStates};
+use crate::fs::mmap::page_request::{PageRequest, PageRequests};
 use crate::fs::requests::{KernelInvalidation, Reply, Request, WriteKind};
 
 /// A thread that has not blocked yet is probed again, this many times. After that, its read counts
@@ -138,7 +138,7 @@ impl MappedSpace {
     /// Returns the number of reserved bytes to release.
     pub fn on_request(
         &mut self,
-        state: &mut RequestState,
+        state: &mut PageRequest,
         request: &Request,
         is_mappable: impl Fn(InodeId) -> bool,
     ) -> u64 {
@@ -192,7 +192,7 @@ impl MappedSpace {
     /// Called before a write is submitted. Returns the number of reserved bytes to release.
     pub fn on_write(
         &mut self,
-        states: &RequestStates,
+        states: &PageRequests,
         ino: InodeId,
         offset: u64,
         length: usize,
@@ -216,7 +216,7 @@ impl MappedSpace {
     pub(crate) fn hold_reply(
         &mut self,
         now: Time,
-        (token, state): (u64, &mut RequestState),
+        (token, state): (u64, &mut PageRequest),
         reply: &Reply,
         probes: u32,
         may_have_holes: impl Fn(InodeId) -> bool,
@@ -284,7 +284,7 @@ impl MappedSpace {
         &mut self,
         now: Time,
         token: u64,
-        states: &RequestStates,
+        states: &PageRequests,
         result: Result<dfs_client::Reply, Status>,
     ) -> Option<SpaceOutcome> {
         let delayed = self.delayed.get_mut(&token)?;
@@ -329,7 +329,7 @@ impl MappedSpace {
         &mut self,
         now: Time,
         token: u64,
-        states: &RequestStates,
+        states: &PageRequests,
     ) -> Vec<KernelInvalidation> {
         let reads = states.values().filter_map(|state| state.read);
         let delayed = self.delayed.values().map(|delayed| (delayed.ino, delayed.range));
@@ -431,7 +431,7 @@ mod tests {
     fn reserved_ranges_are_split_off_and_written_first() {
         const INO: InodeId = InodeId(5);
         let mut space = MappedSpace::default();
-        let mut states = RequestStates::new();
+        let mut states = PageRequests::new();
         space.set(INO, [1, 64], true);
         let bytes = Bytes::from(vec![7; 70 * 4096 - 10]);
         let divided = space.divide(INO, vec![(10, bytes)]);
@@ -448,7 +448,7 @@ mod tests {
         );
         assert_eq!(space.on_write(&states, INO, page, 4096), 4096);
         assert_eq!(space.on_write(&states, INO, page, 4096), 0);
-        states.insert(1, RequestState { written_back: Some(INO), ..RequestState::default() });
+        states.insert(1, PageRequest { written_back: Some(INO), ..PageRequest::default() });
         assert_eq!(
             space.on_write(&states, INO, 64 * page, 100),
             4096,
@@ -462,7 +462,7 @@ mod tests {
         let mut space = MappedSpace::new(UsesMapping(|_, if_running| if_running));
         let read = |space: &mut MappedSpace, now, page: u64| {
             let range = ByteRange { offset: page * PAGE_BYTES, length: PAGE_BYTES };
-            let mut state = RequestState { read: Some((InodeId(5), range)), ..Default::default() };
+            let mut state = PageRequest { read: Some((InodeId(5), range)), ..Default::default() };
             let reply = Reply::Bytes(Bytes::from(vec![0; PAGE_BYTES as usize]));
             space.hold_reply(now, (page, &mut state), &reply, 0, |_| true)
         };
@@ -485,12 +485,12 @@ mod tests {
         const INO: InodeId = InodeId(5);
         let now = Time(1);
         let page = PAGE_BYTES;
-        let states = RequestStates::new();
+        let states = PageRequests::new();
         let mut space = MappedSpace::new(UsesMapping(|_, _| true));
         let read = |space: &mut MappedSpace, token: u64, first: u64| {
             let range = ByteRange { offset: first * page, length: 2 * page };
             let request = Request::Read { ino: INO, handle: Handle(1), range, paged: true };
-            let mut state = RequestState::default();
+            let mut state = PageRequest::default();
             space.on_request(&mut state, &request, |_| true);
             let reply = Reply::Bytes(Bytes::from(vec![0; 2 * page as usize]));
             let hold = space.hold_reply(now, (token, &mut state), &reply, 0, |_| true);

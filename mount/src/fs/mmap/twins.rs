@@ -36,7 +36,7 @@ use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
 use super::diff::Diff;
-use super::request_state::PageChange;
+use super::page_request::PageChange;
 use super::twin_table::{PAGE_BYTES, PageKey, TwinTable};
 use crate::fs::requests::{Handle, OpenMode, Reply, Request, WriteKind};
 

@@ -6,10 +6,10 @@ use dfs_proto::types::InodeId;
 use super::requests::{Context, Request};
 
 /// The state of in-flight requests, by token.
-pub type RequestStates = IdMap<u64, RequestState>;
+pub type TrackedRequests = IdMap<u64, TrackedRequest>;
 
 #[derive(Debug, Default, PartialEq)]
-pub struct RequestState {
+pub struct TrackedRequest {
     /// The requesting thread.
     pub thread: u32,
     /// The file being written. The kernel may truncate it if the write fails; see

@@ -9,10 +9,10 @@ use dfs_proto::types::{ByteRange, InodeId};
 use crate::fs::requests::OpenMode;
 
 /// The state of in-flight requests, by token.
-pub type RequestStates = BTreeMap<u64, RequestState>;
+pub type PageRequests = BTreeMap<u64, PageRequest>;
 
 #[derive(Debug, Default, PartialEq)]
-pub struct RequestState {
+pub struct PageRequest {
     /// The requesting thread.
     pub thread: u32,
     pub pages: Option<PageChange>,
