@@ -67,8 +67,12 @@ pub fn warning(
 
     let forks = Forks::find(&mut packs, &save.top, &snapshots.entries);
     let fork_map = ForkMap::read(&mut packs, &save.forks, &[]).unwrap_or_default();
-    let (forking, sharing) = (Forking::BelowTop, Sharing::AsSaved(&fork_map));
-    let inodes = Plan::new(&mut packs, &forks, "", &save.top, &snapshots, forking, sharing).inodes;
+    let mut plan = |sharing| {
+        Plan::new(&mut packs, &forks, "", &save.top, &snapshots, Forking::BelowTop, sharing)
+    };
+    // A restore makes copies only if they fit.
+    let as_saved = plan(Sharing::AsSaved { map: &fork_map, copies_max: 0 });
+    let inodes = as_saved.or_else(|| plan(Sharing::Everything))?.inodes;
     let inode_bytes = inode_bytes(forks.repeated_payload());
     let inodes_max = space.inodes + free / inode_bytes;
     let fits = inodes <= inodes_max + overwrite_headroom(space.capacity) / inode_bytes;

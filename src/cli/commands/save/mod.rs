@@ -24,7 +24,6 @@ pub mod history;
 mod image;
 mod incremental;
 mod known_lists;
-mod owners;
 mod packs;
 mod pins;
 mod plan;

@@ -8,14 +8,11 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::rc::Rc;
 
-use dfs_proto::types::Timestamp;
-
 use super::check::{Snapshots, child_path, read_list, snapshot_directory, snapshot_path};
 use super::fork_map::{ForkMap, Position, Role};
 use super::forks::{self, Digest, Forks, Item};
 use super::format::{Entry, Kind, ObjectName};
 use super::image::{Forking, Image, ImageId, Version, digests};
-use super::owners::{Member, Owners, Rank};
 use super::packs::Packs;
 use super::schedule::{Schedule, Step};
 
@@ -29,8 +26,9 @@ const IMAGE_BYTES: usize = 512;
 /// Which entries of the live tree a restore shares.
 #[derive(Clone, Copy)]
 pub enum Sharing<'a> {
-    /// Those that the saved cluster shared. Where the map does not tell, [`Owners`] infers them.
-    AsSaved(&'a ForkMap),
+    /// Those that the saved cluster shared. What the map does not cover becomes live, so any forks
+    /// in it become copies, of up to `copies_max` entries in all.
+    AsSaved { map: &'a ForkMap, copies_max: u64 },
     /// All that occur elsewhere too, even if they were live.
     Everything,
 }
@@ -53,7 +51,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Plans to restore `top` and its snapshots at `path`.
+    /// Plans to restore `top` and its snapshots at `path`. Returns `None` if that takes too many
+    /// copies.
     pub fn new(
         packs: &mut Packs,
         forks: &Forks,
@@ -62,18 +61,11 @@ impl Plan {
         snapshots: &Snapshots,
         forking: Forking,
         sharing: Sharing,
-    ) -> Self {
-        let owners = match sharing {
-            Sharing::AsSaved(map) if map.top.role.is_none() && forks.has_repeats() => {
-                Owners::examine(packs, forks, top)
-            }
-            _ => Owners::default(),
-        };
+    ) -> Option<Self> {
         let mut planner = Planner {
             packs,
             forks,
             sharing,
-            owners,
             members: HashMap::new(),
             plan: Plan::default(),
             by_items: HashMap::new(),
@@ -87,7 +79,7 @@ impl Plan {
             let id = planner.add_image_tree(path, version);
             planner.plan.images[id].is_top = true;
         }
-        let live_inodes = planner.add_live_tree(path, top, forking);
+        let live_inodes = planner.add_live_tree(path, top, forking)?;
 
         let Schedule { batches, inodes } = Schedule::new(&planner.plan.images, forking);
         // Each step leaves a fork in a `.snap` of a directory in the staging directory.
@@ -95,7 +87,7 @@ impl Plan {
         // Each snapshot has a live top, and may be alone in its `.snap`.
         let tops = 2 * snapshots.entries.len() + snapshots.emptied.len();
         let inodes = inodes + live_inodes + tops as u64;
-        Plan { batches, inodes, image_inodes, ..planner.plan }
+        Some(Plan { batches, inodes, image_inodes, ..planner.plan })
     }
 
     /// The image of a snapshot, or of a subdirectory of an image.
@@ -115,6 +107,12 @@ struct Outline {
     links: Vec<(Digest, u64)>,
 }
 
+/// A directory entry, as the map and an [`Item`] know it.
+struct Member {
+    name: Vec<u8>,
+    digest: Digest,
+}
+
 /// A directory of the live tree.
 struct Directory {
     path: String,
@@ -126,7 +124,6 @@ struct Planner<'a> {
     packs: &'a mut Packs,
     forks: &'a Forks,
     sharing: Sharing<'a>,
-    owners: Owners,
     plan: Plan,
     /// An image for each set of items, by the last of its [`prefix_sums`].
     by_items: HashMap<u128, ImageId>,
@@ -136,26 +133,33 @@ struct Planner<'a> {
     members: HashMap<ObjectName, Rc<[Member]>>,
     /// The [`forks::key`] of each live directory with shared entries so far.
     visited: HashSet<Digest>,
-    /// The directories that have a `.snap` in or below them, with the time of the oldest snapshot.
-    with_snapshots: HashMap<String, Timestamp>,
+    /// The directories that have a `.snap` in or below them.
+    with_snapshots: HashSet<String>,
 }
 
 impl Planner<'_> {
     /// Chooses the bases of the live directories. Returns the number of live inodes.
-    fn add_live_tree(&mut self, path: &str, top: &Entry, forking: Forking) -> u64 {
+    fn add_live_tree(&mut self, path: &str, top: &Entry, forking: Forking) -> Option<u64> {
         let (mut inodes, mut links, mut found) = (1, HashSet::new(), 0);
         let mut may_fork = forking == Forking::All;
         let no_map = ForkMap::default();
-        let map = if let Sharing::AsSaved(map) = self.sharing { map } else { &no_map };
+        let (map, mut copies_left) = match self.sharing {
+            Sharing::AsSaved { map, copies_max } => (map, copies_max),
+            Sharing::Everything => (&no_map, 0),
+        };
 
-        // Within a rank, small and old directories go first: the others may be forks of them.
+        // Small and old directories go first: the others may be forks of them.
         let first = Directory { path: path.into(), entry: top.clone().into(), position: map.top };
-        let mut pending = BTreeMap::from([((Rank::default(), 0, top.mtime.0, found), first)]);
-        while let Some(((rank, ..), next)) = pending.pop_first() {
+        let mut pending = BTreeMap::from([((0, top.mtime.0, found), first)]);
+        while let Some((_, next)) = pending.pop_first() {
             let inherited = self.shared_items(&next);
             let repeated = |items: &[Item]| items.iter().filter(|item| item.paths > 1).count();
-            self.plan.could_share_more |=
-                may_fork && repeated(&inherited) < repeated(&self.forks.items(&next.entry));
+            let unshared = repeated(&self.forks.items(&next.entry)) - repeated(&inherited);
+            self.plan.could_share_more |= may_fork && unshared > 0;
+            if may_fork && next.position.role.is_none() {
+                // Forks can have far more paths than the cluster has inodes, so stop early.
+                copies_left = copies_left.checked_sub(unshared as u64)?;
+            }
 
             let base = if may_fork { self.choose_base(&next, inherited) } else { None };
             let Directory { path, entry: directory, position } = next;
@@ -181,29 +185,23 @@ impl Planner<'_> {
                     found += 1;
                     let path = child_path(&path, &child);
                     let position = map.child(position, &child.name().unwrap_or_default());
-                    let snapshot = self.with_snapshots.get(&path).copied();
-                    let rank = match self.sharing {
-                        Sharing::AsSaved(_) => {
-                            self.owners.rank(self.forks, &child, snapshot, &directory, rank)
-                        }
-                        Sharing::Everything => rank,
-                    };
-                    let order = (rank, self.forks.items(&child).len(), child.mtime.0, found);
+                    let order = (self.forks.items(&child).len(), child.mtime.0, found);
                     pending.insert(order, Directory { path, entry: child, position });
                 }
             }
         }
-        inodes
+        Some(inodes)
     }
 
     /// The entries that the directory should not have its own inodes for.
     fn shared_items(&mut self, Directory { entry, position, .. }: &Directory) -> Vec<Item> {
         let all = self.forks.items(entry);
-        let repeated = Vec::from_iter(all.iter().copied().filter(|item| item.paths > 1));
-        let Sharing::AsSaved(map) = self.sharing else { return repeated };
+        let Sharing::AsSaved { map, .. } = self.sharing else {
+            return all.iter().copied().filter(|item| item.paths > 1).collect();
+        };
 
         match position.role {
-            Some(Role::Live) => Vec::new(),
+            Some(Role::Live) | None => Vec::new(),
             Some(Role::Fork) => all.to_vec(),
             Some(Role::ExtendedFork) => {
                 let lists = self.members(entry);
@@ -211,15 +209,6 @@ impl Planner<'_> {
                 let own = members.filter(|member| map.is_own(*position, &member.name));
                 let own: HashSet<_> = own.map(|member| member.digest).collect();
                 all.iter().copied().filter(|item| !own.contains(&item.digest)).collect()
-            }
-            None => {
-                let is_first = self.owners.claim_directory(self.forks, entry);
-                if !is_first || repeated.is_empty() {
-                    return repeated;
-                }
-                let lists = self.members(entry);
-                let members = Vec::from_iter(lists.iter().flat_map(|list| list.iter()));
-                self.owners.claim_entries(&members, &repeated)
             }
         }
     }
@@ -250,7 +239,7 @@ impl Planner<'_> {
         Some(self.add_image_tree(path.into(), Version { entry: entry.clone(), items }))
     }
 
-    /// How many of these repeated entries are worth sharing, if the save does not tell.
+    /// How many of these repeated entries are worth sharing under [`Sharing::Everything`].
     fn cheapest_prefix(&mut self, directory: &Entry, items: &[Item]) -> usize {
         // What a fork has added is newer than what it shares. If that occurs elsewhere too, a live
         // copy of it may still be cheaper than another image of the whole directory.
@@ -270,14 +259,13 @@ impl Planner<'_> {
 
     /// The entries with hard links or snapshots in them, neither of which a fork inherits.
     fn private_entries(&mut self, path: &str, directory: &Entry) -> HashSet<Digest> {
-        if !self.forks.has_links(directory) && !self.with_snapshots.contains_key(path) {
+        if !self.forks.has_links(directory) && !self.with_snapshots.contains(path) {
             return HashSet::new();
         }
 
         let Outline { mut subdirectories, links } = self.outline(directory);
         subdirectories.retain(|(_, child)| {
-            self.forks.has_links(child)
-                || self.with_snapshots.contains_key(&child_path(path, child))
+            self.forks.has_links(child) || self.with_snapshots.contains(&child_path(path, child))
         });
         let subdirectories = subdirectories.into_iter().map(|(digest, _)| digest);
         subdirectories.chain(links.into_iter().map(|(digest, _)| digest)).collect()
@@ -327,7 +315,11 @@ impl Planner<'_> {
         for &list in &directory.names {
             let members = self.members.get(&list).cloned().unwrap_or_else(|| {
                 let entries = read_list(self.packs, list).unwrap_or_default();
-                entries.iter().map(|entry| Member::new(self.forks, entry)).collect()
+                let member = |entry: &Entry| Member {
+                    name: entry.name().unwrap_or_default(),
+                    digest: self.forks.digest(entry),
+                };
+                entries.iter().map(member).collect()
             });
             if directory.names.len() > 1 {
                 self.members.insert(list, members.clone());
@@ -381,14 +373,98 @@ fn live_key(path: &str, directory: &Entry) -> Digest {
     forks::join(forks::key(directory), path.as_bytes())
 }
 
-fn paths_with_snapshots(top: &str, snapshots: &Snapshots) -> HashMap<String, Timestamp> {
-    let mut paths = HashMap::new();
+fn paths_with_snapshots(top: &str, snapshots: &Snapshots) -> HashSet<String> {
+    let mut paths = HashSet::new();
     for snapshot in snapshots.entries.iter().chain(&snapshots.emptied) {
         let path = snapshot_directory(top, snapshot);
         for end in path.match_indices('/').map(|(end, _)| end).chain([path.len()]) {
-            let oldest = paths.entry(path[..end].to_string()).or_insert(snapshot.ctime.0);
-            *oldest = snapshot.ctime.0.min(*oldest);
+            paths.insert(path[..end].to_string());
         }
     }
     paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::save::disk::Disk;
+    use crate::commands::save::packs::PackWriter;
+    use crate::commands::save::repository::{Repository, WorkDir};
+
+    /// Plans a save without a map, whose top directory `build` returns.
+    fn plan(sharing: Sharing, build: impl FnOnce(&mut PackWriter) -> Entry) -> Option<Plan> {
+        let (temp, disk) = (tempfile::tempdir().unwrap(), Disk::new(|_| Ok(())));
+        let repository = Repository::prepare(&temp.path().join("saves"), &disk).unwrap();
+        let work = WorkDir::create(&repository, &disk).unwrap();
+        let mut writer =
+            PackWriter::new(Packs::new(repository.packs_path()), disk, work.path.clone());
+        let top = build(&mut writer);
+        writer.finish().unwrap();
+
+        let (packs, snapshots) = (&mut writer.packs, Snapshots::default());
+        let forks = Forks::find(packs, &top, &[]);
+        Plan::new(packs, &forks, "", &top, &snapshots, Forking::All, sharing)
+    }
+
+    fn file(name: &str, ctime: i64) -> Entry {
+        let mut file = Entry::default().with_name(name.as_bytes());
+        file.ctime.0.seconds = ctime;
+        file
+    }
+
+    fn directory(writer: &mut PackWriter, name: &str, entries: &[Entry]) -> Entry {
+        let list = String::from_iter(entries.iter().map(Entry::to_json_line));
+        let mut directory = Entry::default().with_name(name.as_bytes());
+        directory.kind = Kind::Directory;
+        directory.names = vec![writer.put(list.as_bytes()).unwrap()];
+        directory
+    }
+
+    /// The inodes for `levels` directories that each have two forks of the next, and a last file.
+    fn plan_nested_forks(levels: u32, sharing: Sharing) -> Option<u64> {
+        let build = |writer: &mut PackWriter| {
+            let mut top = directory(writer, "top", &[file("file", 0)]);
+            for _ in 0..levels {
+                let forks = [b"a", b"b"].map(|name| top.clone().with_name(name));
+                top = directory(writer, "top", &forks);
+            }
+            top
+        };
+        plan(sharing, build).map(|plan| plan.inodes)
+    }
+
+    /// An image for each fork would take memory that the saved cluster did not need.
+    #[test]
+    fn forks_share_a_base_even_if_their_additions_occur_elsewhere() {
+        let template = Vec::from_iter((0..100).map(|number| file(&format!("{number:02}"), 0)));
+        let build = |writer: &mut PackWriter| {
+            let mut all = vec![directory(writer, "template", &template)];
+            for job in 0..10 {
+                let output = [file("output", 1 + job)];
+                all.push(directory(writer, &format!("{job}"), &[&template[..], &output].concat()));
+                all.push(directory(writer, &format!("{job}-kept"), &output));
+            }
+            directory(writer, "top", &all)
+        };
+
+        let images = plan(Sharing::Everything, build).unwrap().images;
+
+        assert_eq!(images.iter().filter(|it| it.version.items.len() >= template.len()).count(), 1);
+    }
+
+    #[test]
+    fn copies_are_limited() {
+        let map = &ForkMap::default();
+        let plan = |copies_max| plan_nested_forks(1, Sharing::AsSaved { map, copies_max });
+
+        assert_eq!([1, 2, 3].map(plan), [None, Some(5), Some(5)]);
+    }
+
+    #[test]
+    fn planning_does_not_visit_every_path_of_nested_forks() {
+        let map = &ForkMap::default();
+
+        assert_eq!(plan_nested_forks(40, Sharing::AsSaved { map, copies_max: 1000 }), None);
+        assert!(plan_nested_forks(40, Sharing::Everything).unwrap() < 100);
+    }
 }

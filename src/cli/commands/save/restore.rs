@@ -201,7 +201,7 @@ fn restore(
     }
     let fork_map = fork_map.unwrap_or_else(|reason| {
         notes.push(format!(
-            "save {name}: its forks were inferred, because their map is damaged ({reason})"
+            "save {name}: forks may have become copies, because their map is damaged ({reason})"
         ));
         ForkMap::default()
     });
@@ -265,17 +265,23 @@ fn restore(
         Destination::Into { .. } => Forking::BelowTop,
     };
     let (nearest, replicas) = inherited_policy(store, &path, save)?;
+    let space = store.space()?;
+    // The free inodes are only estimated, as in `check_space`.
+    let copies_max = space.inodes_available.saturating_mul(2);
     let sharing = match attempt {
-        Attempt::AsSaved => Sharing::AsSaved(&fork_map),
+        Attempt::AsSaved => Sharing::AsSaved { map: &fork_map, copies_max },
         Attempt::Compact => Sharing::Everything,
     };
     let plan =
         Plan::new(&mut packs, &forks, path.display(), &saved_entry, &snapshots, forking, sharing);
+    let Some(plan) = plan else {
+        drop((packs, forks));
+        return retry_compactly(notes);
+    };
     let Plan { inodes, image_inodes, could_share_more, .. } = plan;
     let has_images = !plan.images.is_empty();
     tracing::debug!(inodes, images = plan.images.len(), "planned the sharing");
     let stored = fit::data_bytes(&summary, replicas, &store.map()?);
-    let space = store.space()?;
     if let Err(failure) = check_space(store, space, save, stored, inodes, options) {
         drop((packs, forks, plan));
         return if could_share_more { retry_compactly(notes) } else { Err(failure) };

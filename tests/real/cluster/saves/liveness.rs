@@ -8,7 +8,7 @@ use dfs_proto::random::Random;
 use dfs_test_support::{Cluster, Mount, Options, TempDir, program, require, wait_until};
 
 use super::TIMEOUT;
-use super::random_tree::{assert_same, describe_all, describe_behavior, fill};
+use super::random_tree::{assert_same, describe_all, describe_behavior, fill, list};
 use crate::cli::fixtures::is_live;
 
 /// Defines `tree DIRECTORY...`, and a `dfs` that takes paths in the cluster.
@@ -17,8 +17,8 @@ const PRELUDE: &str = r#"
     tree() { for top; do mkdir -p $top/lib; echo text | tee $top/{,lib/}{1..12}; done; }
 "#;
 
-/// Sources that even a save without a map tells from their forks, which sort before and after them.
-const EVIDENT_SOURCES: &str = r#"
+/// Sources of several kinds, whose forks sort before and after them.
+const SOURCES: &str = r#"
     tree plain snapshotted edited linked pristine outer/inner
     ln linked/1 linked/link; cp -a plain copy
     for top in snapshotted copy outer outer/inner; do dfs snapshot /$top v1; done
@@ -70,6 +70,26 @@ impl Site {
         assert_same(&self.behavior(""), &new.behavior(""));
         new
     }
+
+    /// Restores a save of this site without its map. Returns the new site, and the restore's notes.
+    fn restored_without_map(&self, saves: &TempDir) -> (Site, String) {
+        remove_fork_maps(saves.path());
+        let new = Site::start();
+        let notes = new.run(saves, "dfs restore $SAVES");
+
+        assert_same(&describe_all(self.mount.path()), &describe_all(new.mount.path()));
+        (new, notes)
+    }
+
+    fn assert_all_live(&self) {
+        let (_, mut files) = list(self.mount.path());
+        files.retain(|file| !is_live(file));
+        assert!(files.is_empty(), "{files:?} are shared");
+    }
+
+    fn usage(&self, key: &str) -> u64 {
+        self.cluster.dfs_json(&["df"])[key].as_u64().unwrap()
+    }
 }
 
 /// Turns saves into those of release 0.6.0.
@@ -87,7 +107,7 @@ pub fn remove_fork_maps(saves: &Path) {
 fn sources_and_forks_keep_their_roles() {
     require!(Fuse);
     let (saves, site) = (TempDir::new(), Site::start());
-    site.run(&saves, EVIDENT_SOURCES);
+    site.run(&saves, SOURCES);
     site.run(
         &saves,
         r#"tree gone; dfs fork /gone /orphan; dfs rm -r /gone
@@ -127,13 +147,15 @@ fn roles_are_recorded_beyond_one_reply() {
 }
 
 #[test]
-fn sources_are_inferred_in_older_saves() {
+fn forks_in_older_saves_become_copies() {
     require!(Fuse);
     let (saves, site) = (TempDir::new(), Site::start());
-    site.run(&saves, &format!("{EVIDENT_SOURCES} dfs save $SAVES"));
+    site.run(&saves, &format!("{SOURCES} dfs save $SAVES"));
 
-    remove_fork_maps(saves.path());
-    site.restored_from(&saves);
+    let (new, notes) = site.restored_without_map(&saves);
+
+    assert!(!notes.contains("warning"), "{notes}");
+    new.assert_all_live();
 }
 
 #[test]
@@ -147,8 +169,7 @@ fn roles_survive_a_save_without_a_snapshot() {
     );
 
     site.restored_from(&saves);
-    remove_fork_maps(saves.path());
-    site.restored_from(&saves);
+    site.restored_without_map(&saves).0.assert_all_live();
 }
 
 #[test]
@@ -181,18 +202,35 @@ fn older_save_that_fits_only_as_forks_is_restored_with_a_warning() {
         setfattr -n user.large -v $(printf %050000d 0) source/*/*
         dfs fork /source /env; dfs snapshot /env v1; dfs rm -r /source"#,
     );
-    let inodes = || site.cluster.dfs_json(&["df"])["inodes"].as_u64().unwrap();
-    wait_until(TIMEOUT, "the source's memory", || inodes() < 90);
+    wait_until(TIMEOUT, "the source's memory", || site.usage("inodes") < 90);
     site.fill();
     site.run(&saves, "dfs save $SAVES");
     site.restored_from(&saves);
 
-    remove_fork_maps(saves.path());
-    let new = Site::start();
-    let notes = new.run(&saves, "dfs restore $SAVES");
+    let (_, notes) = site.restored_without_map(&saves);
 
     assert!(notes.contains("were restored as forks"), "{notes}");
-    assert_same(&describe_all(site.mount.path()), &describe_all(new.mount.path()));
+}
+
+#[test]
+fn older_save_of_a_full_cluster_with_forks_and_snapshots_fits_again() {
+    require!(Fuse, Attr);
+    let (saves, site) = (TempDir::new(), Site::start());
+    site.run(
+        &saves,
+        r#"tree env; setfattr -n user.large -v $(printf %030000d 0) env/lib/*
+        dfs snapshot /env v1
+        for job in job{1..20}; do dfs fork /env /$job; dfs put - /$job/out <<<$job; done
+        dfs snapshot /job1 v1; dfs fork /job1 /again; echo changed >job2/1"#,
+    );
+    site.fill();
+    site.run(&saves, "dfs save $SAVES");
+
+    let (new, notes) = site.restored_without_map(&saves);
+
+    assert!(notes.contains("were restored as forks"), "{notes}");
+    wait_until(TIMEOUT, "shared metadata", || new.usage("used") <= site.usage("used"));
+    new.cluster.dfs_ok(&["fsck"]);
 }
 
 #[test]

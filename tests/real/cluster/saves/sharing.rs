@@ -2,11 +2,8 @@
 //!
 //! `DFS_SEEDS=n` runs more seeds, starting at `DFS_SEEDS_FROM`.
 
-use std::collections::HashSet;
-use std::ffi::OsString;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::path::Path;
 
 use dfs_proto::random::Random;
 use dfs_test_support::{Cluster, Mount, Options, TempDir, names, require, seeds, wait_until};
@@ -181,41 +178,33 @@ fn check_restore(random: Random, shape: Shape, workflow: &[Change]) {
     let save_logs = [(); 2].map(|()| run(&original, "save", saves.path()));
     let restore = || {
         let restored = start();
-        let restore_log = run(&restored, "restore", saves.path());
+        let log = run(&restored, "restore", saves.path());
 
         // The working directories are freed in the background.
-        let after = || usage(&restored, "metadata_used");
-        println!("{before} bytes of metadata, then {}", after());
-        wait_until(TIMEOUT, "shared metadata", || after() <= before * 3 / 2);
-        let planned = number_in(&restore_log, "inodes=");
+        let planned = number_in(&log, "inodes=");
         wait_until(TIMEOUT, "the planned inodes", || usage(&restored, "inodes") <= planned);
-        for log in &save_logs {
-            assert!(planned <= number_in(log, "inodes_max="), "{planned} inodes, after {log}");
-        }
-
         assert_same(&expected, &describe_all(Mount::new(&restored).path()));
         restored.dfs_ok(&["fsck"]);
-        restored
+        (restored, planned)
     };
 
-    let mount = Mount::new(&original);
-    let behavior = describe_behavior(mount.path());
-    assert_same(&behavior, &describe_behavior(Mount::new(&restore()).path()));
+    let (restored, planned) = restore();
+    let after = || usage(&restored, "metadata_used");
+    println!("{before} bytes of metadata, then {}", after());
+    wait_until(TIMEOUT, "shared metadata", || after() <= before * 3 / 2);
+    for log in &save_logs {
+        assert!(planned <= number_in(log, "inodes_max="), "{planned} inodes, after {log}");
+    }
+    let behavior = |cluster| describe_behavior(Mount::new(cluster).path());
+    assert_same(&behavior(&original), &behavior(&restored));
 
-    // Without the map, a fork may take the template's role, but some directory must have it.
+    // Without the map, forks become copies, for which this cluster has room.
     remove_fork_maps(saves.path());
-    let inferred = live_versions(list(Mount::new(&restore()).path()).1);
-    let (_, mut files) = list(&mount.path().join("template"));
-    // Only what the workflow has added, which includes forks, has a hyphen in its name.
-    files.retain(|file| !file.strip_prefix(mount.path()).unwrap().to_string_lossy().contains('-'));
-    assert_eq!(&live_versions(files) - &inferred, HashSet::new());
-}
-
-/// Identifies the live ones among these files, regardless of their directories.
-fn live_versions(files: Vec<PathBuf>) -> HashSet<(OsString, SystemTime)> {
-    let mtime = |file: &Path| fs::metadata(file).unwrap().modified().unwrap();
-    let live = files.iter().filter(|file| is_live(file));
-    live.map(|file| (file.file_name().unwrap().into(), mtime(file))).collect()
+    let (restored, _) = restore();
+    let mount = Mount::new(&restored);
+    let (_, mut shared) = list(mount.path());
+    shared.retain(|file| !is_live(file));
+    assert!(shared.is_empty(), "{shared:?} are shared");
 }
 
 #[test]
