@@ -1,17 +1,16 @@
-//! Completes the notifications that are blocked by a request which waits for the cluster.
+//! Completes the notifications that are blocked by a read which waits for the cluster.
 //!
-//! Such a request can keep pages or the inode locked for minutes. Every lock and unlock on the
-//! mount may need a refresh or drain of its file, and would wait as long.
+//! Such a read can keep its pages locked for minutes. Every lock and unlock on the mount may need a
+//! refresh or drain of its file, and would wait as long.
 //!
 //! - The pages of a read have neither data nor stores. An invalidation *skips* them: it is sent
 //!   again in parts, and completes with those. The read is then repeated before its reply, so it
 //!   counts as if it had arrived after the invalidation.
-//! - A cached write keeps its last page locked only if that has no data either. The mount cannot
-//!   tell, so it skips the page once an invalidation of that page alone has blocked.
-//! - A size extension blocks on a skipped page only after it has set the size.
-//! - A wait for the inode lock concerns earlier holders, not the request that holds it now.
+//! - A size extension cannot avoid the file's last page, but blocks on it only after it has set the
+//!   size. It therefore counts as complete once that page is skipped and its thread stays asleep.
 //!
-//! Writebacks are never skipped, because a lock may protect their stores.
+//! The page of a write and the inode lock are awaited, because the kernel does not tell what a
+//! thread is blocked on. A wrong guess there would grant a lock over stale pages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,14 +22,14 @@ use dfs_proto::types::InodeId;
 use super::files::Files;
 use super::held::HeldReplies;
 use super::in_flight::{InFlight, InFlightRequests};
-use super::notifications::{Notification, Notifications, Visit};
+use super::notifications::{Notification, Notifications};
 use super::span::Span;
-use crate::fs::requests::{KernelInvalidation, Token};
+use crate::fs::requests::Token;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// An invalidation is divided at this check. Doing so needlessly only costs a repeated read.
 const CHECKS_TO_DIVIDE: u32 = 3;
-/// A notification counts as blocked once its thread has been asleep at this many further checks in
+/// An extension counts as blocked once its thread has been asleep at this many further checks in
 /// a row. A thread that merely lacks a CPU never does.
 const CHECKS_ASLEEP: u32 = 2;
 
@@ -40,9 +39,6 @@ enum Need {
     Pages(Span),
     /// The page in which a size extension ends.
     LastPage(Span),
-    InodeLock,
-    /// The inode lock, and the writebacks that a truncation holds back.
-    Writebacks,
 }
 
 #[derive(Debug)]
@@ -66,7 +62,7 @@ pub(super) struct Detours {
     running: BTreeMap<u64, Running>,
     /// The ID of the invalidation that each part belongs to.
     parts: BTreeMap<u64, u64>,
-    /// The requests whose locked pages are skipped.
+    /// The reads whose locked pages are skipped.
     skipped: BTreeMap<Token, (InodeId, Span)>,
     repeated: BTreeMap<Token, Backoff>,
     /// `None` while nothing is running.
@@ -91,7 +87,7 @@ impl Detours {
 
         self.running.insert(id, Running { ino, need, checks: 0, checks_asleep: 0 });
         self.next_check.get_or_insert(Countdown::new(now, CHECK_INTERVAL));
-        !self.divide(id, None, notifications)
+        !self.divide(id, notifications)
     }
 
     /// Returns the invalidation whose last part this was.
@@ -137,7 +133,7 @@ impl Detours {
         }
     }
 
-    /// Divides blocked invalidations. Returns the other notifications that count as complete.
+    /// Divides blocked invalidations. Returns the extensions that count as complete.
     pub fn on_deadline(
         &mut self,
         now: Time,
@@ -159,37 +155,23 @@ impl Detours {
         let mut complete = Vec::new();
         for id in slow {
             let Running { ino, need, checks_asleep, .. } = self.running[&id];
+            let (Need::Pages(span) | Need::LastPage(span)) = need;
+            for &(token, request) in &waiting {
+                let InFlight::Read { ino: file, range, paged: true, .. } = *request else {
+                    continue;
+                };
+                let pages = Span::of_bytes(range.offset, range.end());
+                let is_spared = self.repeated.get(&token).is_some_and(|it| now < it.until);
+                if file == ino && pages.overlaps(span) && !is_spared {
+                    self.skipped.insert(token, (ino, pages));
+                }
+            }
+
+            let is_divided = self.divide(id, notifications);
             let is_blocked =
                 checks_asleep >= CHECKS_ASLEEP && requests.writebacks(ino).next().is_none();
-            let mut waiting = waiting.iter().copied();
-
-            let is_complete = match need {
-                Need::Pages(span) | Need::LastPage(span) => {
-                    let mut doubtful = None;
-                    for (token, request) in waiting.filter(|(_, it)| it.inode() == Some(ino)) {
-                        let pages = empty_pages(request, files);
-                        let is_spared = self.repeated.get(&token).is_some_and(|it| now < it.until);
-                        if is_spared || !pages.overlaps(span) {
-                            continue;
-                        }
-
-                        let is_proven = is_blocked && pages == span;
-                        if is_proven || matches!(request, InFlight::Read { .. }) {
-                            self.skipped.insert(token, (ino, pages));
-                        } else if pages != span {
-                            doubtful = Some(pages);
-                        }
-                    }
-                    let is_divided = self.divide(id, doubtful, notifications);
-                    !is_divided && is_blocked && !self.skipped_in(ino, span).is_empty()
-                }
-                Need::Writebacks if requests.truncation(ino).is_some() => false,
-                Need::InodeLock | Need::Writebacks => {
-                    is_blocked && waiting.any(|(_, request)| request.may_block_inode(ino))
-                }
-            };
-            if is_complete {
-                tracing::debug!(id, %ino, ?need, "a blocked notification has had its effect");
+            if !is_divided && is_blocked && !self.skipped_in(ino, span).is_empty() {
+                tracing::debug!(id, %ino, "a blocked extension has set the size");
                 complete.push(id);
             }
         }
@@ -201,24 +183,18 @@ impl Detours {
         skipped.map(|(_, pages)| *pages).collect()
     }
 
-    /// Replaces an invalidation with parts around the skipped pages, and one for the `doubtful`
-    /// page. Returns `false` if there are no such pages.
-    fn divide(
-        &mut self,
-        id: u64,
-        doubtful: Option<Span>,
-        notifications: &mut Notifications,
-    ) -> bool {
+    /// Replaces an invalidation with parts around the skipped pages. Returns `false` if there are
+    /// no such pages.
+    fn divide(&mut self, id: u64, notifications: &mut Notifications) -> bool {
         let Running { ino, need: Need::Pages(span), .. } = self.running[&id] else { return false };
-        let mut gaps = self.skipped_in(ino, span);
-        gaps.extend(doubtful);
+        let gaps = self.skipped_in(ino, span);
         if gaps.is_empty() {
             return false;
         }
 
-        tracing::debug!(id, %ino, ?gaps, "an invalidation skips the pages of waiting requests");
+        tracing::debug!(id, %ino, ?gaps, "an invalidation skips the pages of waiting reads");
         self.running.remove(&id);
-        for part in span.around(gaps).into_iter().chain(doubtful) {
+        for part in span.around(gaps) {
             self.parts.insert(notifications.send(Notification::drop_pages(ino, part)), id);
         }
         true
@@ -230,11 +206,6 @@ fn need_of(notification: &Notification) -> Option<(InodeId, Need)> {
         Notification::Extend { ino, size } => {
             Some((ino, Need::LastPage(Span::of_bytes(size - 1, size))))
         }
-        Notification::Visit(ino, Visit::Lock) => Some((ino, Need::InodeLock)),
-        // For a file, this is `Notification::wait_for_inode_lock`.
-        Notification::Invalidate(KernelInvalidation::Entry { parent, .. }) => {
-            Some((parent, Need::Writebacks))
-        }
         _ => {
             let (ino, dropped) = notification.target()?;
             Some((ino, Need::Pages(dropped.filter(|span| !span.is_empty())?)))
@@ -242,27 +213,22 @@ fn need_of(notification: &Notification) -> Option<(InodeId, Need)> {
     }
 }
 
-/// The pages that have no data if this request keeps them locked.
-fn empty_pages(request: &InFlight, files: &Files) -> Span {
-    match *request {
-        InFlight::Read { range, paged: true, .. } => Span::of_bytes(range.offset, range.end()),
-        InFlight::Write { end, paged: true, mapped: false, .. } if !files.is_old_kernel => {
-            Span::of_bytes(end.saturating_sub(1), end)
-        }
-        _ => Span::default(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use dfs_proto::types::ByteRange;
+
     use super::*;
+    use crate::fs::requests::Handle;
 
     #[test]
-    fn notification_without_a_cpu_never_counts_as_complete() {
+    fn extension_without_a_cpu_never_counts_as_complete() {
         let (ino, id, mut now) = (InodeId(5), 1, Time(1 << 40));
         let mut requests = InFlightRequests::default();
-        requests.begin(Token::default(), 1, InFlight::Revalidate { ino });
-        let running = Running { ino, need: Need::InodeLock, checks: 0, checks_asleep: 0 };
+        let range = ByteRange { offset: 0, length: 100 };
+        let read = InFlight::Read { ino, handle: Handle(1), range, paged: true };
+        requests.begin(Token::default(), 1, read);
+        let need = Need::LastPage(Span::of_bytes(99, 100));
+        let running = Running { ino, need, checks: 0, checks_asleep: 0 };
         let mut detours = Detours {
             running: [(id, running)].into(),
             next_check: Some(Countdown::new(now, CHECK_INTERVAL)),

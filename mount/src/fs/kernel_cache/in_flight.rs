@@ -75,10 +75,6 @@ pub(super) enum InFlight {
     Finish {
         ino: InodeId,
     },
-    /// Uses an extended attribute. Linux reads one under the inode lock before each write.
-    Xattr {
-        ino: InodeId,
-    },
     Release,
 }
 
@@ -154,9 +150,6 @@ impl InFlight {
             | Request::Seek { ino, .. }
             | Request::Flush { ino, .. } => InFlight::Finish { ino: *ino },
             Request::Release { .. } | Request::ReleaseDirectory { .. } => InFlight::Release,
-            Request::Xattr { ino, .. }
-            | Request::SetXattr { ino, .. }
-            | Request::RemoveXattr { ino, .. } => InFlight::Xattr { ino: *ino },
             _ => return None,
         })
     }
@@ -185,20 +178,6 @@ impl InFlight {
                 | InFlight::Create { .. }
                 | InFlight::Name { cacheable: false, .. }
         )
-    }
-
-    /// Whether the holder of the file's inode lock may be waiting for this request.
-    pub fn may_block_inode(&self, file: InodeId) -> bool {
-        match *self {
-            InFlight::Revalidate { ino }
-            | InFlight::SetAttributes { ino, .. }
-            | InFlight::ModifyRange { ino, .. }
-            | InFlight::Read { ino, paged: true, .. }
-            | InFlight::Write { ino, .. }
-            | InFlight::Xattr { ino } => ino == file,
-            InFlight::Name { cacheable, .. } => !cacheable,
-            _ => false,
-        }
     }
 
     /// Whether the kernel may count this as a background request.

@@ -1,5 +1,6 @@
-//! A call that waits for a silent mount, or in an outage, delays no other file's users, and keeps
-//! none from being killed. Locks still cover the file for which it waits.
+//! A call that waits for a silent mount, or in an outage, delays no other file's users unless it is
+//! a write or a seek, and keeps none from being killed. Locks still cover the file for which it
+//! waits.
 
 use std::time::Duration;
 
@@ -24,6 +25,8 @@ use crate::world::network::Pid;
 use crate::world::{MILLISECOND, SECOND};
 
 const SIZE: u64 = 32 * PAGE - 100;
+/// The time that a bystander may take.
+const PAUSE_MAX: u64 = 9 * SECOND;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Waiter {
@@ -64,7 +67,13 @@ impl Waiter {
 
 /// Checks that a program which uses only its own files pauses at most once, and briefly.
 pub(super) fn check_bystander(run: &mut Run, mount: Pid, case: &str) {
-    let job = Job::start(run, mount, async |kernel| {
+    let job = start_bystander(run, mount);
+    run.run_until(PAUSE_MAX, case, |_| job.is_running().then(|| "the bystander waits".into()));
+    job.join(run);
+}
+
+fn start_bystander(run: &mut Run, mount: Pid) -> Job<()> {
+    Job::start(run, mount, async |kernel| {
         let ino = kernel.make(ROOT, &name("own"), NewKind::File).await;
         let file = kernel.open(ino, O_RDWR).await?;
         kernel.write(file, WriteAt::Offset(0), "data".into()).await?;
@@ -79,10 +88,7 @@ pub(super) fn check_bystander(run: &mut Run, mount: Pid, case: &str) {
             kernel.sync_and_close(kernel.open_directory(directory).await?).await?;
         }
         lock_and_close(&kernel, file, Duration::ZERO).await
-    });
-
-    run.run_until(9 * SECOND, case, |_| job.is_running().then(|| "the bystander waits".into()));
-    job.join(run);
+    })
 }
 
 async fn lock_and_close(kernel: &Kernel, file: OpenFile, pause: Duration) -> Result<(), Status> {
@@ -125,7 +131,14 @@ fn wait_for_silent_mount(seed: u64, linux: Linux, waiter: Waiter) {
         Job::start(&mut run, healthy, async move |it| waiter.call(&it, array, thread).await)
     }));
     run.run_for(seed % 2 * 6 * SECOND + 10 * MILLISECOND);
-    check_bystander(&mut run, healthy, &format!("{waiter:?}"));
+    let bystander = start_bystander(&mut run, healthy);
+    run.run_for(PAUSE_MAX);
+    match waiter {
+        Waiter::Write => assert!(bystander.is_running(), "a lock has passed a write's page"),
+        // A seek holds the inode lock, which an unlock may need to find these kernels' writebacks.
+        Waiter::Seek if linux.has_temporary_pages() => {}
+        _ => assert!(!bystander.is_running(), "{waiter:?} delays the bystander"),
+    }
     assert!(waiters.iter().all(Job::is_running), "{waiter:?} does not wait");
 
     let reader = load_under_lock(&mut run, healthy, array.mapping);
@@ -133,6 +146,7 @@ fn wait_for_silent_mount(seed: u64, linux: Linux, waiter: Waiter) {
     run.world.resume(silent);
     assert_eq!(reader.join(&mut run), b"new");
     waiters.into_iter().for_each(|job| job.join(&mut run));
+    bystander.join(&mut run);
 }
 
 fn write_under_lock(run: &mut Run, mount: Pid) {
@@ -150,15 +164,13 @@ fn load_under_lock(run: &mut Run, mount: Pid, mapping: Mapping) -> Job<Vec<u8>> 
 }
 
 #[test]
-fn waiting_calls_delay_no_bystander() {
+fn only_waiting_writes_and_seeks_delay_bystanders() {
     use Waiter::*;
     // Every waiter meets every kernel and every change of size.
     for_seeds(7 * 5 * 3, |seed, linux, _| {
         let waiter = [Fault, Read, DirectRead, Write, Seek, Lock, Lookup][seed as usize % 7];
-        // The oldest kernel's writes lock pages that may be mapped and dirty, and its connection
-        // has room for only 64 transfers.
-        let linux =
-            if matches!(waiter, Write | DirectRead) { linux.max(Linux::V6_1) } else { linux };
+        // The oldest kernel's connection has room for only 64 transfers.
+        let linux = if waiter == DirectRead { linux.max(Linux::V6_1) } else { linux };
         wait_for_silent_mount(seed, linux, waiter);
         Verdict::Correct
     });
