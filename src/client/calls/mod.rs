@@ -70,7 +70,7 @@ use crate::metadata::open_inodes::ReportedToLeader;
 use crate::metadata::read_times::FileTimes;
 use crate::requests::{RequestPurpose, Target, pipelining};
 use crate::writeback::dirty::{CommitScope, DirtySnapshot};
-use crate::writeback::{Admission, JOURNAL, ReserveOutcome, WaitPurpose, Writeback};
+use crate::writeback::{JOURNAL, ReserveOutcome, WaitPurpose, WriteDecision, Writeback};
 
 /// All calls of one client.
 pub(crate) struct Calls {
@@ -803,7 +803,7 @@ impl Calls {
         }
         let bytes = merged.as_mut().unwrap_or(bytes);
         match self.data.writeback.admit(cluster, ino, at, bytes, kill_privileges) {
-            Admission::Buffered(replied) => {
+            WriteDecision::Buffered(replied) => {
                 if self.data.writeback.has_whole_slots(ino)
                     && !self.start_commit(cluster, ino, CommitScope::WholeSlots)
                 {
@@ -812,12 +812,12 @@ impl Calls {
                 }
                 cluster.complete_call(new.token, Ok(Reply::Op(replied)));
             }
-            Admission::AwaitSpace => {
+            WriteDecision::AwaitSpace => {
                 self.await_space(cluster, new);
                 self.data.writeback.keep_space(id, at, length);
             }
-            Admission::Blocked => self.defer_blocked_write(cluster, new),
-            Admission::WriteThrough => self.begin_write_through(cluster, new, ino),
+            WriteDecision::Blocked => self.defer_blocked_write(cluster, new),
+            WriteDecision::WriteThrough => self.begin_write_through(cluster, new, ino),
         }
     }
 

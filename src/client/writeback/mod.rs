@@ -68,7 +68,7 @@ pub(crate) const JOURNAL: InodeId = InodeId(0);
 
 /// How a write is handled.
 #[derive(Debug)]
-pub(crate) enum Admission {
+pub(crate) enum WriteDecision {
     Buffered(OpReply),
     /// The write waits until the cluster has reserved space or granted quota credit.
     AwaitSpace,
@@ -173,7 +173,7 @@ impl Writeback {
         at: WriteAt,
         bytes: &mut Bytes,
         kill_privileges: bool,
-    ) -> Admission {
+    ) -> WriteDecision {
         let now = cluster.now();
         let length = bytes.len();
         if !cluster.io.config.writeback
@@ -181,24 +181,24 @@ impl Writeback {
             || length > limits::WRITEBACK_WRITE_BYTES_MAX
             || !cluster.has_write_delegation(ino)
         {
-            return Admission::WriteThrough;
+            return WriteDecision::WriteThrough;
         }
         // The attributes are needed for the size of the file and for the reply to the write.
         let attrs = cluster.attributes(ino);
         let Some(mut attributes) = attrs.filter(|_| !self.must_queue_write(ino)) else {
-            return Admission::Blocked;
+            return WriteDecision::Blocked;
         };
         self.dirty.overlay(&mut attributes);
         let offset = if let WriteAt::Offset(offset) = at { offset } else { attributes.size };
         let beyond = offset.saturating_add(length as u64) > limits::FILE_BYTES_MAX;
         if beyond {
-            return Admission::WriteThrough;
+            return WriteDecision::WriteThrough;
         }
         if !self.dirty.has_space(length) {
-            return Admission::Blocked;
+            return WriteDecision::Blocked;
         }
         let Some(written) = cluster.requests.cluster_now(now) else {
-            return Admission::WriteThrough;
+            return WriteDecision::WriteThrough;
         };
         // Only writes shorter than a page can fill a slot with extents.
         let compactions =
@@ -211,8 +211,8 @@ impl Writeback {
         };
         match outcome {
             ReserveOutcome::Reserved => self.reservation.inherited = 0,
-            ReserveOutcome::Requested => return Admission::AwaitSpace,
-            ReserveOutcome::Refused => return Admission::WriteThrough,
+            ReserveOutcome::Requested => return WriteDecision::AwaitSpace,
+            ReserveOutcome::Refused => return WriteDecision::WriteThrough,
         }
         // File times never go backward, even if another clock stamped the last change.
         let written = cluster.requests.journal.next_timestamp(written).max(attributes.ctime);
@@ -223,7 +223,7 @@ impl Writeback {
         if self.dirty.is_half_full() {
             self.dirty.commit_all_soon(now);
         }
-        Admission::Buffered(OpReply::Written { offset, attributes })
+        WriteDecision::Buffered(OpReply::Written { offset, attributes })
     }
 
     /// Whether the next write must queue behind the calls that wait for the file to become clean.
