@@ -8,7 +8,6 @@ use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::message::Response;
-use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{Op, QueryReply};
 
 use super::journal::local::may_change;
@@ -63,19 +62,11 @@ impl Calls {
             op.footprint().directories().find(|parent| cache.delegated_dirs.has_file(*parent, ino))
         };
         let first = *missing.first()?;
-        let needs_newer_level = match op {
-            Op::SetAttributes { set, .. } => set.size.is_some(),
-            _ => matches!(op, Op::Link { .. }),
-        };
-        let is_old_cluster = cluster.level() < JOURNALED_LINKS_SINCE;
-        if needs_newer_level && is_old_cluster {
-            return None;
-        }
         for ino in &missing {
             let Some(attrs) = cache.delegations.cached_attributes(*ino) else {
                 // The attributes of a file in a large directory may have been evicted. They arrive
                 // again with the delegation.
-                parent_of(*ino).filter(|_| !is_old_cluster)?;
+                parent_of(*ino)?;
                 continue;
             };
             let is_directory = attrs.kind == FileKind::Directory;
@@ -92,7 +83,7 @@ impl Calls {
                 Op::Rename { from_parent, to_parent, .. } if is_directory => {
                     [from_parent, to_parent].contains(&ino)
                 }
-                _ => is_directory || attrs.links == 1 || !is_old_cluster,
+                _ => true,
             };
             if !is_suitable {
                 return None;

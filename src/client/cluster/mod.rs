@@ -20,6 +20,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT, Timestamp};
 use dfs_proto::wire::internal::Freshness;
+use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::internal::library::STAGING_SINCE;
 use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::{Request, Response};
@@ -125,9 +126,12 @@ impl Cluster {
         self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0)
     }
 
-    /// Whether the session may change names and attributes locally.
+    /// Whether the session may change names and attributes locally. Older clusters accept only some
+    /// kinds of journal entry, so they get none.
     pub(crate) fn journals_changes(&self) -> bool {
-        self.io.config.writeback && !self.io.environment.is_durable
+        self.io.config.writeback
+            && !self.io.environment.is_durable
+            && self.level() >= JOURNALED_XATTRS_SINCE
     }
 
     /// Whether the nodes are too old for this call, and cannot be relied on to say so.
@@ -186,7 +190,6 @@ impl Cluster {
     pub(crate) fn reserve(&mut self, bytes: Option<u64>) {
         if let Some(bytes) = bytes {
             let numbers = Since(self.inode_numbers_needed());
-            self.requests.journal.drop_legacy_range(self.level());
             self.send_op(Op::SetReservation { bytes, numbers }, RequestPurpose::Reservation);
         }
     }

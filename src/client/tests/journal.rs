@@ -20,6 +20,7 @@ fn put(world: &mut World, ino: InodeId, bytes: impl AsRef<[u8]>) {
 /// A client with one delegated directory.
 fn with_delegated_directory() -> (World, InodeId) {
     let mut world = World::with_writeback();
+    world.raise_level();
     let directory = world.create_delegated(DIRECTORY, "own", NewKind::Directory);
     (world, directory)
 }
@@ -124,20 +125,11 @@ fn truncate(ino: InodeId) -> Call {
     Call::Op(Op::SetAttributes { ino, set, required_owner: None })
 }
 
-/// A client with one delegated directory, in a cluster at the latest protocol level.
-fn at_latest_level() -> (World, InodeId) {
-    let (mut world, directory) = with_delegated_directory();
-    world.map.epoch = Epoch(2);
-    world.map.level = Since(Level::OWN);
-    world.notice(Notice::Map(world.map.clone()));
-    (world, directory)
-}
-
 /// Git writes each object this way.
 #[test]
 fn small_file_data_is_journaled_with_rename_or_link() {
     for is_linked in [true, false] {
-        let (mut world, directory) = at_latest_level();
+        let (mut world, directory) = with_delegated_directory();
         let ino = world.put_new(directory, "old", b"bytes");
         world.held_replies = Some(Vec::new());
         let calls = match is_linked {
@@ -169,7 +161,7 @@ fn small_file_data_is_journaled_with_rename_or_link() {
 /// `rsync` replaces files this way.
 #[test]
 fn rename_of_medium_file_waits_only_for_upload() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let bytes = random_bytes(100_000, 1);
     let ino = world.put_new(directory, "old", &bytes);
     world.call(Call::Query(Query::Release { ino, sequence: 1 })).unwrap();
@@ -186,7 +178,7 @@ fn rename_of_medium_file_waits_only_for_upload() {
 /// The uploaded chunk lacks the data written during the upload, so the rename cannot use it.
 #[test]
 fn file_growing_during_upload_is_committed_before_rename() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let ino = world.put_new(directory, "old", random_bytes(100_000, 1));
     world.held_replies = Some(Vec::new());
     let renamed = world.submit(rename(directory, "old", "new"));
@@ -205,32 +197,31 @@ fn file_growing_during_upload_is_committed_before_rename() {
     );
 }
 
-/// Data that cannot go in the journal is committed before the rename. This applies to a large file,
-/// and to a small one if the cluster's protocol level does not allow file data in the journal.
 #[test]
 fn large_file_is_committed_before_rename() {
-    let (mut world, directory) = at_latest_level();
-    let large = world.put_new(directory, "large", random_bytes(limits::CHUNK_BYTES_MAX + 1, 1));
-    let (mut older, other) = with_delegated_directory();
-    let small = older.put_new(other, "small", b"bytes");
-    for (mut world, directory, text, ino) in
-        [(world, directory, "large", large), (older, other, "small", small)]
-    {
-        world.call(Call::Query(Query::Release { ino, sequence: 1 })).unwrap();
-        let renamed = world.submit(rename(directory, text, "new"));
-        world.run_until(|world| !world.invalidated.is_empty() || world.done.contains_key(&renamed));
-        world.confirm_invalidations();
-        world.wait(renamed).unwrap();
-        assert!(world.files[&ino].size > 0 && world.core.dirty_files().is_empty());
-        assert!(text == "large" || commit_dependencies(&world) == [1], "the commit is pipelined");
-    }
+    let (mut world, directory) = with_delegated_directory();
+    let ino = world.put_new(directory, "large", random_bytes(limits::CHUNK_BYTES_MAX + 1, 1));
+    world.call(Call::Query(Query::Release { ino, sequence: 1 })).unwrap();
+
+    let renamed = world.submit(rename(directory, "large", "new"));
+    world.run_until(|world| !world.invalidated.is_empty() || world.done.contains_key(&renamed));
+    world.confirm_invalidations();
+    world.wait(renamed).unwrap();
+    assert!(world.files[&ino].size > 0 && world.core.dirty_files().is_empty());
+}
+
+#[test]
+fn older_cluster_gets_no_journal() {
+    let mut world = World::with_writeback();
+    let reply = world.call(super::metadata::create_in(DIRECTORY, "own", NewKind::Directory, true));
+    assert!(matches!(reply, Ok(Reply::Op(OpReply::Entry { write_granted: false, .. }))));
 }
 
 /// A file's last commit normally returns its delegation. Here the data travels with the rename, so
 /// there is no such commit.
 #[test]
 fn delegation_is_returned_after_rename_and_chmod() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let ino = world.put_new(directory, "old", b"bytes");
     world.call(Call::Query(Query::Release { ino, sequence: 1 })).unwrap();
     world.held_replies = Some(Vec::new());
@@ -246,7 +237,7 @@ fn delegation_is_returned_after_rename_and_chmod() {
 /// A refusal means that client and node disagree. The rename is lost, but the data must survive.
 #[test]
 fn data_of_refused_journal_entry_is_still_committed() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let ino = world.put_new(directory, "old", b"bytes");
     world.settle(1);
     world.call(rename(directory, "old", "new")).unwrap();
@@ -260,7 +251,7 @@ fn data_of_refused_journal_entry_is_still_committed() {
 /// The nodes that hold the chunk may have been cut off from the leader along with this client.
 #[test]
 fn rename_is_retried_until_chunk_holders_return() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let ino = world.create_delegated(directory, "old", NewKind::File);
     world.settle(1);
     put(&mut world, ino, random_bytes(100_000, 1));
@@ -276,7 +267,7 @@ fn rename_is_retried_until_chunk_holders_return() {
 /// then look empty, and the next append would overwrite the data.
 #[test]
 fn write_after_truncation_is_committed_in_order() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let ino = world.create_delegated(directory, "file", NewKind::File);
     world.settle(1);
     put(&mut world, ino, random_bytes(50_000, 1));
@@ -308,7 +299,7 @@ fn write_after_truncation_is_committed_in_order() {
 /// On a slow link, flushing thousands of entries can take much longer than a call's timeout.
 #[test]
 fn calls_do_not_time_out_while_journal_progresses() {
-    let (mut world, directory) = at_latest_level();
+    let (mut world, directory) = with_delegated_directory();
     let files: Vec<InodeId> = (0..200)
         .map(|n| world.create_delegated(directory, &n.to_string(), NewKind::File))
         .collect();
@@ -429,6 +420,7 @@ fn entries_of_returned_new_directory_are_invalidated() {
 fn call_is_not_starved_by_later_directory_acquisitions() {
     let mut cluster = cluster();
     (cluster.io.phase, cluster.io.config.writeback) = (Phase::Ready, true);
+    cluster.io.map = Some(ClusterMap { level: Since(Level::OWN), ..World::with_writeback().map });
     let acquire = |cluster: &mut Cluster, ino| {
         cluster.request_write(ino, FileKind::Directory);
         cluster.policy.directories.contains(ino)

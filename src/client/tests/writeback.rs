@@ -51,6 +51,12 @@ impl World {
         world
     }
 
+    /// Tells the client that the cluster has the latest protocol level, so that it may journal.
+    pub(super) fn raise_level(&mut self) {
+        (self.map.epoch, self.map.level) = (Epoch(2), Since(Level::OWN));
+        self.notice(Notice::Map(self.map.clone()));
+    }
+
     /// A writeback client with one open, write-delegated file.
     pub(super) fn with_file() -> (World, InodeId) {
         let mut world = World::with_writeback();
@@ -210,6 +216,7 @@ fn pinned_delegation_is_not_returned_with_commit() {
 #[test]
 fn local_setattr_checks_owner() {
     let (mut world, ino) = World::with_file();
+    world.raise_level();
     world.call(stat(ino)).unwrap();
     let before = world.count(is_operation);
     for (required_owner, refusal) in

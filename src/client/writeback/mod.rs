@@ -357,11 +357,8 @@ impl Writeback {
             return BTreeSet::new();
         }
         let granted = match result {
-            Ok(Response::OpReply {
-                replied: OpReply::Reserved { bytes, last_inode, block },
-                ..
-            }) => {
-                cluster.requests.journal.add_inode_numbers(last_inode, block.0);
+            Ok(Response::OpReply { replied: OpReply::Reserved { bytes, block, .. }, .. }) => {
+                cluster.requests.journal.add_inode_numbers(block.0);
                 Some(bytes)
             }
             _ => None,

@@ -176,6 +176,9 @@ fn older_clients_get_no_directory_with_a_default_acl() {
     for parent in [racing, team] {
         for number in 0..5 {
             let new = cluster.add(old, parent, &number.to_string(), NewKind::Directory);
+            for ino in [parent, new] {
+                cluster.call(old, Call::Op(Op::AcquireWrite { ino }));
+            }
             assert_eq!(
                 [parent, new].map(|ino| cluster.leader().namespace().writer(ino)),
                 [None; 2]
@@ -184,9 +187,6 @@ fn older_clients_get_no_directory_with_a_default_acl() {
         }
     }
     cluster.run.wait(set).expect("the ACL is set");
-    let own = cluster.add(old, ROOT, "own", NewKind::Directory);
-    let trips = cluster.round_trips(|cluster| cluster.copy_tree(old, own, like_cp));
-    assert_eq!(trips, 0, "a minimal ACL needs no new protocol");
 }
 
 #[test]

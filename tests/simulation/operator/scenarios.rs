@@ -123,6 +123,7 @@ fn journaled_rename_survives_the_departure_of_all_holders() {
     with_seeds(3, |seed| {
         let mut site = cluster(seed, &[AMPLE_MEMORY; 4]);
         site.open_caching_console();
+        site.call(Call::Map).expect("the client learns the cluster's level");
         let parent = created(&mut site, delegated_create(ROOT, "work", NewKind::Directory));
         site.run_for(SECOND);
         let ino = created(&mut site, delegated_create(parent, "old", NewKind::File));

@@ -17,7 +17,6 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, NodeId};
 use dfs_proto::wire::batch::{Change, NewContent, NewName, StoredName};
-use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
 use dfs_proto::wire::namespace::{ChunkClaim, Extent, Patch, Source, WriteAt};
 
 use super::local::WaitReason;
@@ -42,7 +41,7 @@ impl DataPath {
         let dirty = &self.writeback.dirty;
         let attrs = cluster.cache.delegations.cached_attributes(ino);
         let is_empty = attrs.is_some_and(|attrs| attrs.size == 0 && attrs.blocks == 0);
-        if cluster.level() < JOURNALED_LINKS_SINCE || !is_empty {
+        if !is_empty {
             return Err(WaitReason::Commit(ino));
         }
         let inline_max =

@@ -27,10 +27,9 @@ impl DataPath {
         if !cluster.io.is_ready() {
             return false;
         }
-        let level = cluster.level();
         let Cluster { io, requests, .. } = &mut *cluster;
         requests.journal.keep_within(requests.inline_budget.window());
-        match requests.journal.take(io.now, level) {
+        match requests.journal.take(io.now) {
             Some(batch) => {
                 requests.send_op(io, batch, None, None, RequestPurpose::Journal);
                 requests.on_batch_sent(io);

@@ -21,10 +21,9 @@ use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, MODE_BITS, Name, Timestamp};
 use dfs_proto::wire::batch::{Change, JournalEntry, NewName};
-use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
-use dfs_proto::wire::names::{DIRECTORY_BYTES, JOURNALED_LINKS_SINCE, LINKS_MAX, check_removed};
+use dfs_proto::wire::names::{DIRECTORY_BYTES, LINKS_MAX, check_removed};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RenameMode};
-use dfs_proto::wire::quota::{CREDIT_SINCE, QuotaUsage};
+use dfs_proto::wire::quota::QuotaUsage;
 
 use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
@@ -239,7 +238,7 @@ impl DataPath {
         cluster.cache.touch_directory(parent, time);
         let (links, removed) = self.drop_link(cluster, child, time);
         if removed.is_some_and(|removed| removed.is_short_lived) {
-            cluster.requests.journal.hold_for_coalescing(cluster.now(), cluster.level());
+            cluster.requests.journal.hold_for_coalescing(cluster.now());
         }
         let entry = JournalEntry { at: time, change };
         cluster.requests.journal.push(cluster.now(), entry, &[(child.ino, Some(links))], removed);
@@ -254,7 +253,6 @@ impl DataPath {
         parent: InodeId,
         name: &Name,
     ) -> Outcome {
-        require(cluster.level() >= JOURNALED_LINKS_SINCE)?;
         if cluster.cache.delegated_dirs.child(parent, name).is_some() {
             return Err(Status::Exists.into());
         }
@@ -264,7 +262,6 @@ impl DataPath {
         require(!cluster.cache.in_flight.is_changing_inode(ino))?;
         require(cluster.has_write_delegation(ino))?;
         self.check_dirty_data(cluster, ino)?;
-        let quota_growth = self.quota_growth(cluster, None, parent, ino)?;
         let new = NewName { ino, parent, name: name.clone(), from: None, content: None };
         let time = self.admit(cluster, &Change::Name(Needs(new.clone())))?;
         self.charge_quota_for_link(cluster, None, parent, ino)?;
@@ -273,7 +270,6 @@ impl DataPath {
         cluster.cache.touch_directory(parent, time);
         cluster.cache.update_links(ino, time, Some(links + 1));
         cluster.requests.journal.push(cluster.now(), entry, &[(ino, Some(links + 1))], None);
-        cluster.requests.journal.add_quota_growth(quota_growth);
         let cached = cluster.cache.delegations.cached_attributes(ino);
         let mut attributes = *cached.expect("the attributes were cached when the link began");
         self.writeback.dirty.overlay(&mut attributes);
@@ -304,7 +300,6 @@ impl DataPath {
             None => {}
         }
         self.check_dirty_data(cluster, source.ino)?;
-        let quota_growth = self.quota_growth(cluster, Some(from.parent), to.parent, source.ino)?;
         let mut change = Change::Rename {
             from_parent: from.parent,
             from_name: from.name.clone(),
@@ -334,7 +329,6 @@ impl DataPath {
         let entry = JournalEntry { at: time, change };
         cluster.requests.journal.push(cluster.now(), entry, &link_changes, removed);
         note_links(cluster, to.parent);
-        cluster.requests.journal.add_quota_growth(quota_growth);
         Ok(OpReply::Done)
     }
 
@@ -477,34 +471,6 @@ impl DataPath {
         cluster.cache.delegations.update_attributes(ino, |file| file.set_quota(Some(quota)));
         Ok(())
     }
-
-    /// Returns an upper bound on the quota usage that renaming or linking the file into the
-    /// directory `to` adds, or the reason why that cannot be done locally now. `from` is the source
-    /// directory of a rename. Applies only to clusters that are too old to grant quota credit.
-    ///
-    /// The file's full size is charged to the quota of `to`. The cluster cannot refuse the change
-    /// when the journal is flushed, because the application has already seen it succeed. Each
-    /// session therefore limits the usage that its unflushed changes add to
-    /// `QUOTA_JOURNAL_BYTES_MAX`, and the cluster keeps that much headroom in the quota.
-    fn quota_growth(
-        &self,
-        cluster: &Cluster,
-        from: Option<InodeId>,
-        to: InodeId,
-        ino: InodeId,
-    ) -> Result<u64, WaitReason> {
-        let attrs = |ino| cluster.cache.delegations.cached_attributes(ino);
-        let has_quota = attrs(to).is_none_or(|target| target.xattrs.has(XattrFlags::LIMITED));
-        if from == Some(to) || !has_quota || cluster.level() >= CREDIT_SINCE {
-            return Ok(0);
-        }
-        let bytes = attrs(ino).map_or(0, |file| 512 * file.blocks);
-        match cluster.requests.journal.quota_growth() + bytes {
-            0..=limits::QUOTA_JOURNAL_BYTES_MAX => Ok(bytes),
-            _ if bytes > limits::QUOTA_JOURNAL_BYTES_MAX => Err(WaitReason::Leader),
-            _ => Err(WaitReason::Journal),
-        }
-    }
 }
 
 /// The directory delegations to return before the leader executes `op`, because it changes those
@@ -523,14 +489,8 @@ pub(crate) fn directories_to_return(cluster: &Cluster, op: &Op) -> Vec<InodeId> 
             }
         }
     }
-    match op {
-        Op::Link { ino, .. } => directories.extend(cache.delegated_dirs.parent(*ino)),
-        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. }
-            if cluster.level() < JOURNALED_XATTRS_SINCE =>
-        {
-            directories.push(*ino)
-        }
-        _ => {}
+    if let Op::Link { ino, .. } = op {
+        directories.extend(cache.delegated_dirs.parent(*ino));
     }
     directories.retain(|ino| cache.delegated_dirs.contains(*ino));
     directories
@@ -574,9 +534,8 @@ fn may_unlink(cluster: &Cluster, child: Child) -> bool {
     let cache = &cluster.cache;
     let is_private =
         cache.delegated_dirs.is_private(child.ino) && !cache.delegations.is_acquired(child.ino);
-    let attrs = cache.delegations.cached_attributes(child.ino);
     let can_update_link_count = !cache.in_flight.is_changing_inode(child.ino)
-        && attrs.is_some_and(|attrs| attrs.links == 1 || cluster.level() >= JOURNALED_LINKS_SINCE);
+        && cache.delegations.cached_attributes(child.ino).is_some();
     is_private || can_update_link_count && cluster.has_write_delegation(child.ino)
 }
 

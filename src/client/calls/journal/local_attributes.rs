@@ -19,10 +19,7 @@ use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::batch::{Change, JournalEntry};
-use dfs_proto::wire::internal::journal::{
-    JOURNALED_GROWTH_SINCE, JOURNALED_XATTRS_SINCE, XattrChange,
-};
-use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
+use dfs_proto::wire::internal::journal::XattrChange;
 use dfs_proto::wire::namespace::{OpReply, SetAttributes, SetTime};
 use dfs_proto::wire::quota::QuotaUsage;
 
@@ -56,8 +53,7 @@ pub(crate) fn can_journal_xattr(
 ) -> bool {
     let cached = cluster.cache.delegations.xattrs(of.ino);
     let others = cached.map_or(0, |cached| cached.bytes_without(name));
-    cluster.level() >= JOURNALED_XATTRS_SINCE
-        && ![CAPABILITY, REPLICAS_ATTRIBUTE].contains(&name)
+    ![CAPABILITY, REPLICAS_ATTRIBUTE].contains(&name)
         && (!of.xattrs.has(XattrFlags::ANY) || cached.is_some_and(|cached| cached.is_complete))
         && others + record_bytes(name, value) <= LOCAL_XATTR_BYTES_MAX
 }
@@ -97,7 +93,7 @@ impl DataPath {
         let Some(XattrOutcome { value, mode }) = outcome else {
             return Ok(OpReply::Attributes(current));
         };
-        // GNU tools set the mode through an ACL that is not stored, which works at any level.
+        // GNU tools set the mode through an ACL that is not stored.
         let mut xattr = None;
         if exists || value.is_some() {
             require(can_journal_xattr(cluster, &current, name, value.as_deref().unwrap_or(&[])))?;
@@ -136,13 +132,11 @@ impl DataPath {
             // This must not discard dirty data that is in flight (even in the journal), or that a
             // call or a recall is waiting for.
             0 => {
-                cluster.level() >= JOURNALED_LINKS_SINCE
-                    && !writeback.dirty.is_committing(file.ino)
+                !writeback.dirty.is_committing(file.ino)
                     && !writeback.must_become_clean(cluster, file.ino)
             }
             _ => {
-                cluster.level() >= JOURNALED_GROWTH_SINCE
-                    && (file.size + 1..=limits::FILE_BYTES_MAX).contains(&size)
+                (file.size + 1..=limits::FILE_BYTES_MAX).contains(&size)
                     && file.blocks == 0
                     && !writeback.dirty.is_dirty(file.ino)
             }

@@ -35,9 +35,6 @@ use super::write_set::WriteSet;
 
 /// First protocol level at which sessions allocate inode numbers in blocks.
 const BLOCKS_SINCE: Level = Level::new(14);
-/// First protocol level at which a session may swap its legacy range of 2^32 inode numbers for
-/// blocks.
-const RANGE_TO_BLOCKS_SINCE: Level = Level::new(16);
 /// If the journal's clock is this far ahead of the estimated cluster time, cluster time must have
 /// been set back. The estimate itself never lags this much while local changes are allowed.
 const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
@@ -48,8 +45,6 @@ const BLOCK_MAX: u64 = 1 << 16;
 /// Delay before new entries are flushed, unless a request is waiting for them. If a batch was sent
 /// recently, the flush time is also rounded up to a multiple of [`limits::FLUSH_ALIGNMENT`].
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// First protocol level at which batches omit short-lived inodes; see [`coalesce`].
-const COALESCING_SINCE: Level = Level::new(19);
 /// A file removed at less than this age counts as short-lived. More such files are then likely, so
 /// new journal entries are held back for this long in case they cancel out.
 ///
@@ -179,10 +174,6 @@ pub(crate) struct Journal {
     charge: u64,
     /// The sum of [`avoidable_bytes_in`] over all entries.
     pub(crate) inline_bytes: usize,
-    /// Entries that may increase quota usage, as (entry number, bytes). `quota_growth` is their
-    /// sum.
-    quota_entries: VecDeque<(u64, u64)>,
-    quota_growth: u64,
     /// When the next batch has to be sent at the latest. `None` if there is nothing to send.
     due: Option<Time>,
     /// Whether enough entries are queued to send a batch before `due`. A partial last batch still
@@ -201,9 +192,7 @@ pub(crate) struct Journal {
     clock: Timestamp,
     /// Numbers for new inodes, lowest first.
     inode_blocks: VecDeque<InodeBlock>,
-    /// Size of the last block received. At early protocol levels, a session instead gets one
-    /// inexhaustible *range*. The inode numbers in a range are too large for some applications, so
-    /// the session switches to blocks when it can.
+    /// Size of the last block received.
     last_block_size: u64,
 }
 
@@ -214,41 +203,16 @@ impl Journal {
 
     // --- appending
 
-    /// Records the inode numbers in a reservation reply: `last` is the highest that this session
-    /// has used, and `block` is a new block if one was requested.
-    pub(crate) fn add_inode_numbers(&mut self, last: InodeId, block: InodeBlock) {
-        let is_range = block == InodeBlock::default();
-        if is_range && (last.0 >> 32 == 0 || self.last_block_size > 0) {
-            return; // No range, or one that is already known.
-        }
-        let range = InodeBlock { after: last, last: InodeId(last.0 | u64::from(u32::MAX)) };
-        let new = if is_range { range } else { block };
-        self.last_block_size = new.last.0 - new.after.0;
-        self.inode_blocks.push_back(new);
-    }
-
-    /// Whether the session can swap its range for blocks. All inodes numbered from the range must
-    /// have reached the cluster first.
-    fn may_leave_range(&self, cluster: Level) -> bool {
-        cluster >= RANGE_TO_BLOCKS_SINCE
-            && self.last_block_size > BLOCK_MAX
-            && self.entries.is_empty()
-    }
-
-    /// Abandons the legacy range if possible. Call this before requesting
-    /// [`Self::inode_numbers_needed`] inode numbers.
-    pub(crate) fn drop_legacy_range(&mut self, cluster: Level) {
-        if self.may_leave_range(cluster) {
-            self.inode_blocks.clear();
-            self.last_block_size = 0;
+    /// Records the inode numbers in a reservation reply. The block is empty if none was granted.
+    pub(crate) fn add_inode_numbers(&mut self, block: InodeBlock) {
+        if block != InodeBlock::default() {
+            self.last_block_size = block.last.0 - block.after.0;
+            self.inode_blocks.push_back(block);
         }
     }
 
     /// How many inode numbers to request now.
     pub(crate) fn inode_numbers_needed(&self, cluster: Level) -> u32 {
-        if self.may_leave_range(cluster) {
-            return BLOCK_MIN as u32;
-        }
         let left: u64 = self.inode_blocks.iter().map(|block| block.last.0 - block.after.0).sum();
         if cluster < BLOCKS_SINCE || left > self.last_block_size / 2 {
             return 0;
@@ -376,10 +340,8 @@ impl Journal {
     }
 
     /// Starts holding entries for coalescing. Called before a short-lived inode is removed.
-    pub(crate) fn hold_for_coalescing(&mut self, now: Time, cluster: Level) {
-        if cluster >= COALESCING_SINCE {
-            self.holds_until = now + 2 * SHORT_LIVED_AGE;
-        }
+    pub(crate) fn hold_for_coalescing(&mut self, now: Time) {
+        self.holds_until = now + 2 * SHORT_LIVED_AGE;
     }
 
     /// Called on close. If the inode was unlinked while open and its creation has not been flushed,
@@ -389,20 +351,6 @@ impl Journal {
         let entry = last.map(|last| &mut self.entries[(last.last_entry - self.first) as usize]);
         let removed = entry.and_then(|entry| entry.removed.as_mut());
         removed.is_some_and(|removed| removed.ino == ino && removed.open.take().is_some())
-    }
-
-    /// Records that the rename or link just appended may add `bytes` to the target directory's
-    /// quota usage.
-    pub(crate) fn add_quota_growth(&mut self, bytes: u64) {
-        if bytes > 0 {
-            self.quota_entries.push_back((self.newest(), bytes));
-            self.quota_growth += bytes;
-        }
-    }
-
-    /// Upper bound on the quota usage that pending renames and links add.
-    pub(crate) fn quota_growth(&self) -> u64 {
-        self.quota_growth
     }
 
     fn record_unflushed(
@@ -658,9 +606,9 @@ impl Journal {
     }
 
     /// Returns the next batch if it is due.
-    pub(crate) fn take(&mut self, now: Time, cluster: Level) -> Option<Op> {
+    pub(crate) fn take(&mut self, now: Time) -> Option<Op> {
         self.due().filter(|due| *due <= now)?;
-        if cluster >= COALESCING_SINCE && self.sealed_until < self.first {
+        if self.sealed_until < self.first {
             self.coalesce();
         }
         let (batch, count) = self.next_batch();
@@ -854,12 +802,6 @@ impl Journal {
             if self.by_inode.get(ino).is_some_and(|last| last.last_entry == self.first) {
                 self.by_inode.remove(ino);
             }
-        }
-        while let Some((_, bytes)) =
-            self.quota_entries.front().filter(|(step, _)| *step <= self.first)
-        {
-            self.quota_growth -= bytes;
-            self.quota_entries.pop_front();
         }
         self.first += 1;
         self.charge -= entry.charge;

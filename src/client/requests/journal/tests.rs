@@ -30,7 +30,7 @@ fn journal(steps: u64) -> Journal {
 }
 
 fn take(journal: &mut Journal, now: Time) -> Option<Batch> {
-    let Op::Batch(batch) = journal.take(now, Level::OWN)? else { panic!("not a plain batch") };
+    let Op::Batch(batch) = journal.take(now)? else { panic!("not a plain batch") };
     Some(batch)
 }
 
@@ -52,10 +52,7 @@ fn inode_numbers_are_requested_before_they_run_out() {
     for size in [256, 1024, 4096, 16384, 65536, 65536] {
         assert_eq!(journal.inode_numbers_needed(level), size);
         let last = after + u64::from(size);
-        journal.add_inode_numbers(
-            InodeId(9),
-            InodeBlock { after: InodeId(after), last: InodeId(last) },
-        );
+        journal.add_inode_numbers(InodeBlock { after: InodeId(after), last: InodeId(last) });
         while journal.inode_numbers_needed(level) == 0 {
             assert_eq!(journal.next_inode(), Some(InodeId(after + 1)));
             after += 1;
@@ -64,31 +61,6 @@ fn inode_numbers_are_requested_before_they_run_out() {
         after = last;
     }
     assert!(!journal.has_inode_numbers());
-}
-
-#[test]
-fn early_protocol_levels_use_one_inode_range() {
-    let mut journal = Journal::new();
-    let none = InodeBlock::default();
-    journal.add_inode_numbers(InodeId(7 << 32), none);
-    assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 1)));
-    // The cluster echoes the highest number that this session has used.
-    journal.add_inode_numbers(InodeId((7 << 32) + 1), none);
-    assert_eq!(journal.next_inode(), Some(InodeId((7 << 32) + 2)));
-    assert_eq!(journal.inode_numbers_needed(BLOCKS_SINCE), 0);
-    journal.push(NOW, create((7 << 32) + 2), &[], None);
-    assert_eq!(
-        journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE),
-        0,
-        "no block is requested while an inode from the legacy range is unflushed"
-    );
-    journal.drop_first();
-    assert_eq!(journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE), BLOCK_MIN as u32);
-    journal.drop_legacy_range(RANGE_TO_BLOCKS_SINCE);
-    assert!(!journal.has_inode_numbers(), "the rest of the legacy range must be discarded");
-    journal.add_inode_numbers(InodeId(0), InodeBlock { after: InodeId(9), last: InodeId(265) });
-    assert_eq!(journal.next_inode(), Some(InodeId(10)));
-    assert_eq!(journal.inode_numbers_needed(RANGE_TO_BLOCKS_SINCE), 0);
 }
 
 #[test]
