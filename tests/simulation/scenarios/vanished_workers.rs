@@ -388,8 +388,7 @@ fn way_to_another_machines_directory_stays_open() {
         scene.run.create(creator, own, "input", NewKind::File);
         path.iter().for_each(|lookup| _ = scene.run.call_ok(other, lookup.clone()));
 
-        // Only a client with a cache tells a new leader what it was using.
-        if scene.run.world.caches && scene.random.chance(1, 2) {
+        if scene.random.chance(1, 2) {
             let (death, restart_after) = (Death::Killed, SECOND);
             scene.run.begin(Fault::Crash { host: LEADER, death, restart_after });
         }
@@ -407,7 +406,11 @@ fn way_to_another_machines_directory_stays_open() {
                 scene.run.call_ok(worker, rename(parent, name(&text), name("latest")));
             }
         }
-        scene.vanish_before(path);
+        // Mounts look up each name, and libraries the whole path.
+        let names = ["jobs", "team", "own", "input"].map(name).into();
+        let resolve = Call::Query(Query::Resolve { path: names });
+        let calls = if scene.run.world.caches { path.into() } else { vec![resolve] };
+        scene.vanish_before(calls);
     });
 }
 

@@ -49,3 +49,29 @@ impl Namespace {
         true
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dfs_proto::types::ROOT;
+
+    use super::*;
+    use crate::namespace::tests::{SESSION, World};
+
+    #[test]
+    fn directory_is_certain_if_a_free_subdirectory_is_found_within_the_limit() {
+        for (earlier, may_be_removed) in [(VISITS_MAX - 1, false), (VISITS_MAX, true)] {
+            let mut world = World::new();
+            let jobs = world.directory(ROOT, "jobs");
+            let team = world.directory(jobs, "team");
+            let mut held = vec![jobs, team];
+            held.extend((0..earlier).map(|number| world.directory(team, &number.to_string())));
+            let own = world.directory(team, "own");
+
+            let namespace = &mut world.namespace;
+            held.iter().for_each(|ino| namespace.store.put_writer(*ino, Some(SESSION)));
+            assert_eq!(namespace.may_be_removed(team), may_be_removed);
+            assert!(namespace.may_be_removed(held[2]));
+            assert!(!namespace.may_be_removed(jobs) && !namespace.may_be_removed(own));
+        }
+    }
+}

@@ -12,13 +12,14 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, Name};
 
-use super::UNLOCKED_REPLY_WAIT;
 use super::leased::Dentry;
 use crate::fs::kernel_cache::notifications::{Notification, Notifications};
 use crate::fs::requests::KernelInvalidation;
 
 /// How often to check whether the thread of a renewal has sent another request.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How often to check whether the lookups that postpone a removal have ended.
+const LOOKUP_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DentryId {
@@ -312,7 +313,7 @@ impl UnleasedDentries {
         } else if has_lookup(lock_at) {
             // It may be waiting for a vanished machine, with the lock shared. Asking for the lock
             // now would block all further lookups in the directory.
-            next = next.min(now + UNLOCKED_REPLY_WAIT);
+            next = next.min(now + LOOKUP_CHECK_INTERVAL);
         } else if !self.locking.contains_key(&parent) {
             let id = out.send(match self.keeps_invalid_names {
                 true => self.expiration(parent, &expired),
