@@ -17,9 +17,9 @@ use super::journal::local_attributes::{
 use crate::calls::Calls;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
-use crate::delegation_policy::directories::{DirectoryAcquisitions, Listing, Page};
-use crate::delegation_policy::speculation::WINDOW;
+use crate::delegation_policy::DirectoryEvent;
 use crate::ids::CallId;
+use crate::metadata::acquisitions::{DirectoryAcquisitions, Listing, Page};
 use crate::requests::RequestPurpose;
 
 impl Calls {
@@ -44,8 +44,8 @@ impl Calls {
         if waits_for_account(cluster, op, &missing, loses_directory) {
             return false;
         }
-        let is_repeated = cluster.policy.speculation.on_change(cluster.io.now);
-        if !is_repeated && !loses_directory || !cluster.policy.speculation.calls.insert(id) {
+        let is_repeated = cluster.policy.on_missing_delegation(cluster.io.now);
+        if !is_repeated && !loses_directory || !cluster.acquisitions.take_attempt(id) {
             return false;
         }
         cluster.acquire(missing, directory);
@@ -100,7 +100,7 @@ impl Calls {
     pub(crate) fn on_acquired(&mut self, cluster: &mut Cluster, op: &Op) {
         let now = cluster.now();
         if matches!(op, Op::AcquireWrites(_)) {
-            cluster.cache.delegation_prefetch.requests_in_flight -= 1;
+            cluster.policy.on_batch_answered();
         }
         self.data.return_oldest_acquired(cluster);
         let mut waiting = BTreeSet::new();
@@ -109,21 +109,8 @@ impl Calls {
                 cluster.cache.delegations.grant_write(ino);
             }
             let is_granted = cluster.cache.delegations.holds_write(ino);
-            // Do not back off if a refused file was requested only as a sibling of a changed file.
-            // Its delegation may be available by the time a call needs it.
-            let is_directory = cluster.policy.directories.contains(ino);
-            let was_needed = is_granted || !cluster.policy.siblings.unused.remove(&ino);
-            if was_needed && !is_directory {
-                cluster.policy.backoff.on_reply(now, ino, is_granted);
-            } else if was_needed && !is_granted {
-                cluster.policy.accounts.on_refused(now, ino);
-            }
-            if is_granted {
-                cluster.policy.speculation.add(now, ino);
-            }
-            if is_granted && is_directory {
-                cluster.policy.accounts.on_granted(ino);
-            }
+            let is_directory = cluster.acquisitions.contains(ino);
+            cluster.policy.on_answer(now, ino, is_directory, is_granted);
 
             let skip_check = cluster.io.has_injected_bug(InjectedBug::NamesAssumed);
             if is_directory
@@ -137,7 +124,7 @@ impl Calls {
             } else {
                 // Even a cached listing has to be copied.
                 if let Some(entries) = cluster.cache.delegated_dirs.entry_count(ino) {
-                    cluster.policy.accounts.on_listed(ino, entries);
+                    cluster.policy.on_directory(now, ino, DirectoryEvent::Listed(entries));
                 }
                 waiting.extend(self.end_acquisition(cluster, ino));
             }
@@ -156,7 +143,7 @@ impl Calls {
         self.data.writeback.on_write_returned(cluster, ino, was_returned);
 
         // The leader would refuse a request that preceded the recall's acknowledgment.
-        for call in cluster.policy.directories.take_waiting() {
+        for call in cluster.acquisitions.take_waiting() {
             self.resume(cluster, call);
         }
     }
@@ -165,16 +152,16 @@ impl Calls {
     /// behind the recall is likely to need next, which saves further recalls.
     pub(crate) fn return_recalled(&mut self, cluster: &mut Cluster, ino: InodeId) {
         let is_directory =
-            cluster.cache.delegated_dirs.contains(ino) || cluster.policy.directories.contains(ino);
+            cluster.cache.delegated_dirs.contains(ino) || cluster.acquisitions.contains(ino);
         if is_directory && !cluster.write_state(ino).is_returning {
-            cluster.policy.accounts.on_write_recalled(cluster.now(), ino);
+            cluster.policy.on_directory(cluster.now(), ino, DirectoryEvent::Recalled);
         }
 
         if cluster.cache.delegated_dirs.contains(ino) {
-            let count = cluster.policy.speculation.on_directory_recalled(cluster.now());
+            let count = cluster.policy.on_tree_recalled(cluster.now());
             self.return_children(cluster, ino);
             for _ in 0..count {
-                let Some(next) = cluster.policy.speculation.subdirectories.pop() else { break };
+                let Some(next) = cluster.policy.take_exposed_subdirectory() else { break };
                 if next != ino && self.data.is_delegation_idle(cluster, next) {
                     self.return_children(cluster, next);
                     self.data.return_if_idle(cluster, next);
@@ -182,25 +169,23 @@ impl Calls {
             }
         }
         if self.data.writeback.is_new_and_closed(cluster, ino) {
-            cluster.policy.speculation.return_on_close_until = cluster.now() + WINDOW;
+            cluster.policy.on_new_file_recalled(cluster.now());
         }
         let is_acquired = cluster.cache.delegations.is_acquired(ino);
         if is_acquired {
-            cluster.policy.siblings.on_recalled(cluster.io.now);
+            cluster.policy.on_acquired_recalled(cluster.io.now);
         }
         // Also give up the delegations on other idle files. `return_children` may have missed
         // them, because they need not be in a delegated directory.
         let is_file = |cluster: &Cluster, ino| !cluster.cache.delegated_dirs.contains(ino);
         if is_acquired || is_file(cluster, ino) && self.data.is_delegation_idle(cluster, ino) {
-            let mut granted = std::mem::take(&mut cluster.policy.speculation.granted);
-            granted.retain(|&(_, other)| {
-                other != ino
-                    && cluster.cache.delegations.holds_write(other)
-                    && !(is_file(cluster, other)
-                        && !cluster.policy.speculation.was_locked(other)
-                        && self.data.return_if_idle(cluster, other))
-            });
-            cluster.policy.speculation.granted = granted;
+            for other in cluster.policy.held() {
+                if other != ino && is_file(cluster, other) && !cluster.policy.was_locked(other) {
+                    self.data.return_if_idle(cluster, other);
+                }
+            }
+            let delegations = &cluster.cache.delegations;
+            cluster.policy.retain_held(|other| other != ino && delegations.holds_write(other));
         }
         self.return_write_delegation(cluster, ino);
     }
@@ -210,7 +195,7 @@ impl Calls {
     fn return_children(&mut self, cluster: &mut Cluster, directory: InodeId) {
         for child in cluster.cache.delegated_dirs.children(directory).into_iter().rev() {
             if cluster.cache.delegated_dirs.contains(child) {
-                cluster.policy.speculation.subdirectories.push(child);
+                cluster.policy.on_subdirectory_exposed(child);
             } else if !self.data.return_if_idle(cluster, child)
                 && !cluster.open_inodes.is_open(child)
             {
@@ -231,7 +216,11 @@ impl Calls {
         if let Ok(Response::QueryReply { answer: QueryReply::Directory { entries, .. }, .. }) =
             &result
         {
-            cluster.policy.accounts.on_listed(directory, entries.len());
+            cluster.policy.on_directory(
+                cluster.now(),
+                directory,
+                DirectoryEvent::Listed(entries.len()),
+            );
         }
         match result {
             // The delegation has already been recalled.
@@ -243,12 +232,7 @@ impl Calls {
                 let page =
                     Page { entries: &entries, parent: attributes.parent, newest_cookie, end };
                 let bytes_max = cluster.cache.delegated_dirs.bytes_max();
-                match cluster.policy.directories.on_listed(
-                    cluster.io.now,
-                    directory,
-                    &page,
-                    bytes_max,
-                ) {
+                match cluster.acquisitions.on_listed(cluster.io.now, directory, &page, bytes_max) {
                     Listing::Next(query) => {
                         return cluster.query(query, RequestPurpose::ListDelegated(directory));
                     }
@@ -259,7 +243,9 @@ impl Calls {
                     Listing::TooLong => {}
                 }
             }
-            _ => cluster.policy.accounts.on_listing_failed(cluster.now(), directory),
+            _ => {
+                cluster.policy.on_directory(cluster.now(), directory, DirectoryEvent::ListingFailed)
+            }
         }
         self.end_acquisition(cluster, directory)
             .into_iter()
@@ -273,21 +259,16 @@ impl Calls {
         // recall. Return the delegation before that happens. Do so even if the lease has expired,
         // because a renewal may make the delegation valid again.
         let is_unlisted =
-            cluster.policy.directories.contains(ino) && !cluster.cache.delegated_dirs.contains(ino);
+            cluster.acquisitions.contains(ino) && !cluster.cache.delegated_dirs.contains(ino);
         if is_unlisted && cluster.cache.delegations.holds_write(ino) {
             self.return_write_delegation(cluster, ino);
         }
         cluster.update_write_state(ino, |state| state.is_requested = false);
-        cluster.policy.directories.end(ino)
+        cluster.acquisitions.end(ino)
     }
 }
 
 /// Whether this is a rename whose `missing` directories have yet to be paid for, as for a create.
-/// Otherwise publishing one file would take its directory from the sessions that use it next.
-///
-/// A directory that no other session has recalled is exempt if the rename needs more anyway.
-/// Renames of existing files are usually part of a traversal, which its first request lets the
-/// session predict.
 fn waits_for_account(
     cluster: &Cluster,
     op: &Op,
@@ -298,9 +279,7 @@ fn waits_for_account(
     let is_parent = |ino: &InodeId| [from_parent, to_parent].contains(ino);
     let needs_more = loses_directory || !missing.iter().all(is_parent);
 
-    let accounts = &cluster.policy.accounts;
-    missing.iter().filter(|ino| is_parent(ino)).any(|&directory| {
-        let is_exempt = needs_more && !accounts.is_shared(directory);
-        !is_exempt && !accounts.is_worth_requesting(cluster.now(), directory)
-    })
+    let is_wanted =
+        |ino: &InodeId| cluster.policy.wants_for_rename(cluster.now(), *ino, needs_more);
+    !missing.iter().filter(|ino| is_parent(ino)).all(is_wanted)
 }

@@ -61,6 +61,7 @@ use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
+use crate::delegation_policy::DirectoryEvent;
 use crate::ids::{CallId, Caller, Token};
 use crate::interface::{Call, Reply};
 use crate::io::Timer;
@@ -237,7 +238,7 @@ impl Calls {
             *acquire_write &= cluster.journals_changes();
         }
         if cluster.blocks_op(op) {
-            cluster.policy.directories.add_waiting(new.id, op);
+            cluster.acquisitions.add_waiting(new.id, op);
             return self.postpone(cluster, new);
         }
         if cluster.uncover_for(new.id, op) {
@@ -265,7 +266,7 @@ impl Calls {
             Err(WaitReason::Commit(ino)) => return self.await_commit(cluster, new, ino),
             Err(WaitReason::Chunk(ino)) => return self.await_chunk(cluster, new, ino),
             // Ask only once, because a large ACL is not cached.
-            Err(WaitReason::DefaultAcl(ino)) if cluster.policy.speculation.calls.insert(new.id) => {
+            Err(WaitReason::DefaultAcl(ino)) if cluster.acquisitions.take_attempt(new.id) => {
                 return self.await_default_acl(cluster, new, ino);
             }
             Err(WaitReason::Leader | WaitReason::DefaultAcl(_)) => {
@@ -276,11 +277,11 @@ impl Calls {
                 if cluster.regain_directory(op)
                     || self.request_delegations(cluster, new.id, op, !directories.is_empty())
                 {
-                    cluster.policy.directories.add_waiting(new.id, op);
+                    cluster.acquisitions.add_waiting(new.id, op);
                     return self.postpone(cluster, new);
                 }
                 for directory in directories {
-                    cluster.policy.accounts.on_write_returned(cluster.now(), directory);
+                    cluster.policy.on_directory(cluster.now(), directory, DirectoryEvent::Returned);
                     self.return_write_delegation(cluster, directory);
                 }
                 // The cache may have lost the source's entry with those directories.
@@ -745,7 +746,7 @@ impl Calls {
         self.data.merges.remove(id);
         self.unsent_renames.remove(&id);
         self.release_renamed_tree(cluster, id);
-        cluster.policy.speculation.calls.remove(&id);
+        cluster.acquisitions.on_call_finished(id);
         for waiting in self.data.table.on_finished(id) {
             self.continue_call(cluster, waiting);
         }
@@ -1010,7 +1011,7 @@ impl Calls {
         if lock.mode == Some(LockMode::Exclusive)
             && is_file
             && !cluster.cache.delegations.holds_write(ino)
-            && cluster.policy.backoff.on_remote_lock(cluster.io.now, ino)
+            && cluster.policy.on_remote_lock(cluster.io.now, ino)
         {
             cluster.on_written_through(ino);
         }

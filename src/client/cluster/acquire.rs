@@ -11,8 +11,7 @@ use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::namespace::Op;
 
 use crate::cluster::Cluster;
-use crate::delegation_policy::speculation::{UNUSED_DIRECTORY, UNUSED_FILE, WRITERS_MAX};
-use crate::delegation_policy::sync_points::SyncPoint;
+use crate::delegation_policy::{DirectoryEvent, WRITERS_MAX};
 use crate::metadata::dentries::Entry;
 use crate::metadata::large_files::is_large;
 use crate::metadata::predictor::ListedKind;
@@ -37,14 +36,16 @@ impl Cluster {
             && self.journals_changes()
             && !self.cache.in_flight.has_uncertain()
             && self.awaiting_open_reports.is_empty()
-            && !self.policy.directories.awaits_all
-            && self.policy.directories.is_worth_listing(self.now(), ino)
-            && self.policy.accounts.may_request(self.now(), ino)
-            // A complete listing costs nothing more, and shows that nobody has changed it since.
-            && (self.policy.accounts.may_speculate(ino) || self.cache.dentries.is_complete(ino));
+            && !self.acquisitions.awaits_all
+            && self.acquisitions.is_worth_listing(self.now(), ino)
+            && self.policy.may_request_directory(
+                self.now(),
+                ino,
+                self.cache.dentries.is_complete(ino),
+            );
         let may_request_kind = match is_directory {
             true => may_request_directory,
-            false => self.policy.backoff.may_request(self.now(), ino),
+            false => self.policy.may_request_file(self.now(), ino),
         };
         self.io.config.writeback
             && self.io.is_ready()
@@ -78,10 +79,7 @@ impl Cluster {
     /// The inode to pass to [`Self::on_changed_as_predicted`] once the operation has run locally.
     /// `None` if it is unknown or there are no unused speculative delegations.
     pub(crate) fn predicted_change(&self, op: &Op) -> Option<InodeId> {
-        let inos = || self.cache.inodes_changed(op);
-        let has_unused = !self.cache.delegation_prefetch.unused.is_empty()
-            || !self.policy.siblings.unused.is_empty();
-        has_unused.then(inos)??.pop()
+        self.policy.expects_changes().then(|| self.cache.inodes_changed(op))??.pop()
     }
 
     /// Whether the operation must wait because it may change an inode whose delegation is being
@@ -93,7 +91,7 @@ impl Cluster {
             |dentry: &AffectedEntry| match self.cache.peek_entry(dentry.directory, &dentry.name) {
                 Entry::Present(ino) => is_requested(ino),
                 Entry::Absent => false,
-                Entry::Unknown => self.policy.directories.may_block(op),
+                Entry::Unknown => self.acquisitions.may_block(op),
             };
         self.cache.delegations.has_write_states()
             && (footprint.directories().chain(footprint.changed).any(is_requested)
@@ -103,8 +101,8 @@ impl Cluster {
     fn begin_acquisition(&mut self, ino: InodeId, is_directory: bool) {
         self.update_write_state(ino, |state| state.is_requested = true);
         if is_directory {
-            self.policy.accounts.on_requested(self.io.now, ino);
-            self.policy.directories.begin(self.io.now, ino, self.io.timeouts.background);
+            self.policy.on_directory(self.io.now, ino, DirectoryEvent::Requested);
+            self.acquisitions.begin(self.io.now, ino, self.io.timeouts.background);
         }
     }
 
@@ -114,19 +112,16 @@ impl Cluster {
         let Some(&ino) = wanted.last() else { return };
         let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(directory);
         self.begin_acquisitions(&wanted);
-        self.policy.speculation.on_traversed(self.io.now, ino, &self.cache.listings);
+        let tokens = self.policy.on_change_waits(self.io.now, ino, &self.cache.listings);
         let mut next = self.begin_predicted(directory, ino);
-        let tokens = self.policy.siblings.on_miss(self.io.now);
         // `tokens` is the number of siblings that may be requested. Skip them if many inodes were
         // predicted, because the application is then following the listing order.
         if tokens > 0 && next.len() <= SHORT_PREDICTION_MAX {
-            self.cache.delegation_prefetch.requests_in_flight -= usize::from(!next.is_empty());
             wanted.append(&mut next);
             let room = limits::ACQUIRED_INODES_MAX - wanted.len();
             wanted.extend(self.begin_siblings(directory, ino, tokens.min(room)));
         }
         // Separate requests, so that the waiting call is not delayed by the recalls for `next`.
-        self.cache.delegation_prefetch.requests_in_flight += 1;
         self.send_acquire(wanted);
         self.send_acquire(next);
     }
@@ -144,6 +139,7 @@ impl Cluster {
 
     fn send_acquire(&mut self, inos: Vec<InodeId>) {
         if !inos.is_empty() {
+            self.policy.on_batch_requested();
             self.send_op(Op::AcquireWrites(Needs(inos)), RequestPurpose::Acquire);
         }
     }
@@ -170,7 +166,7 @@ impl Cluster {
         };
         let children = files.into_iter().flatten().chain(listed).take(CHILDREN_SEARCHED_MAX);
         let siblings = distinct(children.filter(is_candidate).take(count));
-        self.policy.siblings.on_requested(&siblings);
+        self.policy.on_siblings_requested(&siblings);
         self.begin_acquisitions(&siblings);
         siblings
     }
@@ -183,7 +179,7 @@ impl Cluster {
         // there is no prediction, try again with the contents of the delegated parent directory.
         let entries = self.cache.delegated_dirs.entry_count(directory);
         if next.is_empty()
-            && self.cache.delegation_prefetch.requests_in_flight == 0
+            && self.policy.may_predict()
             && entries.is_some_and(|entries| entries <= CHILDREN_SEARCHED_MAX)
         {
             let children = self.cache.delegated_dirs.children(directory).into_iter();
@@ -196,7 +192,7 @@ impl Cluster {
             next = self.next_after(ino);
         }
         if !next.is_empty() {
-            self.cache.delegation_prefetch.on_requested(&next);
+            self.policy.on_predicted(&next);
         }
         self.begin_acquisitions(&next);
         next
@@ -211,12 +207,7 @@ impl Cluster {
                 && self.may_speculate(next, None)
                 && (!self.is_directory(next) || self.cache.dentries.is_complete(next))
         };
-        let count = self.cache.delegation_prefetch.count(limits::ACQUIRED_INODES_MAX);
-        let listings = &self.cache.listings;
-        match self.policy.speculation.tree.and_then(|top| listings.after_in_tree(top, ino)) {
-            Some(following) => distinct(following.filter(is_candidate).take(count)),
-            None => distinct(listings.files_after(ino).filter(is_candidate).take(count)),
-        }
+        distinct(self.policy.predict(ino, &self.cache.listings, is_candidate).into_iter())
     }
 
     /// Like [`Self::may_acquire`], for an inode that no call needs yet. Skips open files, which
@@ -236,19 +227,10 @@ impl Cluster {
 
     /// Whether the inode was changed or locked recently, and not synced since.
     pub(crate) fn is_in_use(&self, now: Time, ino: InodeId) -> bool {
-        if self.policy.speculation.was_locked(ino) {
-            return true;
-        }
-        let Some(attrs) = self.cache.delegations.cached_attributes(ino) else { return false };
-
-        // If this machine vanished, whoever has needed the directory before would have to wait.
-        let expects_more = match attrs.kind {
-            FileKind::Directory => !self.policy.accounts.is_shared(ino),
-            _ => self.open_inodes.is_open(ino),
-        };
-        let unused = if expects_more { UNUSED_DIRECTORY } else { UNUSED_FILE };
-        attrs.ctime > self.policy.sync_points.current.timestamp
-            && self.requests.cluster_now(now).is_none_or(|now| attrs.ctime.after(unused) > now)
+        let (is_open, now) = (self.open_inodes.is_open(ino), self.requests.cluster_now(now));
+        let attrs = self.cache.delegations.cached_attributes(ino);
+        self.policy.was_locked(ino)
+            || attrs.is_some_and(|it| self.policy.is_in_use(it, is_open, now))
     }
 
     /// Called when all changes of the session have been flushed.
@@ -256,7 +238,7 @@ impl Cluster {
         let time = self.now();
         if let Some(now) = self.requests.cluster_now(time) {
             let timestamp = self.requests.journal.next_timestamp(now);
-            self.policy.sync_points.add(SyncPoint { time, timestamp });
+            self.policy.on_synced(time, timestamp);
         }
     }
 
@@ -283,9 +265,7 @@ impl Cluster {
 
     /// Records the use of a speculative delegation, and requests the next batch when it is due.
     pub(crate) fn on_changed_as_predicted(&mut self, ino: InodeId) {
-        self.policy.siblings.on_changed(self.io.now, ino);
-        self.policy.speculation.on_changed(self.io.now, ino);
-        if self.cache.delegation_prefetch.on_used(ino) {
+        if self.policy.on_expected_change(self.io.now, ino) {
             let directory = self.cache.delegated_dirs.parent(ino).unwrap_or(ino);
             let next = self.begin_predicted(directory, ino);
             self.send_acquire(next);
@@ -300,7 +280,7 @@ impl Cluster {
     /// A rename or removal is more likely to be a job's last change than the first of many.
     pub(crate) fn regain_directory(&mut self, op: &Op) -> bool {
         let Op::Create { parent: directory, .. } = *op else { return false };
-        if !self.policy.accounts.has_paid_off(self.now(), directory) {
+        if !self.policy.wants_back(self.now(), directory) {
             return false;
         }
 
@@ -314,7 +294,7 @@ impl Cluster {
     pub(crate) fn on_written_through(&mut self, ino: InodeId) {
         if self.io.config.writeback
             && !self.cache.delegations.holds_write(ino)
-            && self.policy.backoff.on_written(self.now(), ino)
+            && self.policy.on_remote_write(self.now(), ino)
         {
             self.request_write(ino, FileKind::File);
         }
@@ -339,7 +319,6 @@ impl Cluster {
     pub(crate) fn request_write_if_unshared(&mut self, ino: InodeId) {
         if self.may_acquire(ino, None) {
             self.begin_acquisition(ino, false);
-            self.cache.delegation_prefetch.requests_in_flight += 1;
             self.send_acquire(vec![ino]);
         }
     }

@@ -115,7 +115,7 @@ impl Cluster {
                 if cache.delegations.search.is_reader_of(parent)
                     && !cache.delegations.held(parent).contains(Delegation::NAMES)
                     && cache.delegations.allows_prefetch()
-                    && self.policy.accounts.may_speculate(parent) =>
+                    && self.policy.may_prefetch_listing(parent) =>
             {
                 if let Some(after) = cache.name_prefetch.on_miss(parent) {
                     self.prefetch_listing(parent, after);

@@ -27,10 +27,11 @@ use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 
 use crate::config::InjectedBug;
-use crate::delegation_policy::DelegationPolicy;
+use crate::delegation_policy::{DelegationPolicy, DirectoryEvent};
 use crate::ids::{CallId, Token};
 use crate::interface::{Call, LossScope, Output, Reply};
 use crate::io::Io;
+use crate::metadata::acquisitions::DirectoryAcquisitions;
 use crate::metadata::allowance::Allowance;
 use crate::metadata::cache::{MetadataCache, attributes_in};
 use crate::metadata::covering::Covering;
@@ -69,6 +70,7 @@ pub(crate) struct Cluster {
     last_reported: Timestamp,
     /// Decides when to request and return write delegations.
     pub(crate) policy: DelegationPolicy,
+    pub(crate) acquisitions: DirectoryAcquisitions,
     awaiting_open_reports: Vec<AwaitingReports>,
     /// Files to commit before their write delegation is returned.
     pub(crate) write_returns: VecDeque<InodeId>,
@@ -107,6 +109,7 @@ impl Cluster {
             large_files: LargeFiles::default(),
             last_reported: Timestamp::default(),
             policy: DelegationPolicy::default(),
+            acquisitions: DirectoryAcquisitions::default(),
             awaiting_open_reports: Vec::new(),
             write_returns: VecDeque::new(),
             lease_extended: true,
@@ -329,18 +332,18 @@ impl Cluster {
             && let OpReply::Entry { attributes, created, write_granted: true } = replied
         {
             if *created {
-                self.policy.speculation.add(self.io.now, attributes.ino);
+                self.policy.on_held(self.io.now, attributes.ino);
             }
             self.return_if_uncertain(&[attributes.ino], completed);
         }
         self.release_unlinked(&unlinked, has_unknown);
         for directory in op.footprint().directories().filter(|_| was_applied) {
-            self.policy.directories.on_changed_by_leader(self.io.now, directory);
-            self.policy.accounts.on_remote_change(self.io.now, directory);
+            self.acquisitions.on_changed_by_leader(self.io.now, directory);
+            self.policy.on_directory(self.io.now, directory, DirectoryEvent::RemoteChange);
         }
         if let Op::Create { parent, .. } = *op
             && was_applied
-            && self.policy.accounts.is_worth_requesting(self.io.now, parent)
+            && self.policy.wants_directory(self.io.now, parent)
         {
             self.request_write(parent, FileKind::Directory);
         }
@@ -352,7 +355,8 @@ impl Cluster {
             && let Ok(Response::QueryReply { answer, .. }) = &completed.result
             && let QueryReply::Directory { entries, attributes, .. } = answer
         {
-            self.policy.accounts.on_prefetched(attributes.ino, entries.len());
+            let event = DirectoryEvent::Prefetched(entries.len());
+            self.policy.on_directory(self.io.now, attributes.ino, event);
         }
     }
 
@@ -367,7 +371,7 @@ impl Cluster {
     /// may use few of its files.
     fn retention(&self, purpose: &RequestPurpose) -> Retention {
         match *purpose {
-            RequestPurpose::ListDelegated(ino) if self.policy.directories.is_long_listing(ino) => {
+            RequestPurpose::ListDelegated(ino) if self.acquisitions.is_long_listing(ino) => {
                 Retention::EvictFirst
             }
             RequestPurpose::PrefetchListing => Retention::Prefetched,
@@ -420,7 +424,7 @@ impl Cluster {
         let is_in_transit =
             delegations.write_states().any(|(_, state)| state.is_requested || state.is_returning);
         assert!(
-            is_in_transit || self.policy.directories.waiting.is_empty(),
+            is_in_transit || self.acquisitions.waiting.is_empty(),
             "calls are waiting for a delegation, but none is being requested or returned"
         );
     }

@@ -17,6 +17,7 @@ use dfs_proto::wire::message::{Grant, Recall, Response};
 
 use super::Cluster;
 use crate::config::InjectedBug;
+use crate::delegation_policy::DirectoryEvent;
 use crate::ids::{InvalidationId, RevocationId};
 use crate::interface::{Invalidation, Output};
 use crate::metadata::delegations::{PAGES, Retention, VOLATILE};
@@ -37,7 +38,7 @@ impl Cluster {
             match item {
                 Recall::Inode { ino, keep } => self.revoke_inode(id, ino, keep, is_repeat),
                 Recall::Name { directory, name } => {
-                    self.policy.accounts.on_recall(directory);
+                    self.policy.on_directory(self.io.now, directory, DirectoryEvent::Disturbed);
                     self.cache.dentries.invalidate(directory, &name);
                     self.cache.dentries.invalidate_listing(directory);
                     self.cache.delegations.mark_entries_changing(directory);
@@ -71,7 +72,7 @@ impl Cluster {
             || self.requests.journal.last_entry_of(ino).is_some();
         let returns_write = !keep.contains(Delegation::WRITE) && (may_write || is_repeat);
         if returns_write || !keep.contains(Delegation::NAMES) {
-            self.policy.accounts.on_recall(ino);
+            self.policy.on_directory(self.io.now, ino, DirectoryEvent::Disturbed);
         }
         // Another session is about to change the inode. If its only path leads through a directory
         // delegated to this session, the other session used a file handle, and may add a hard link.
@@ -120,11 +121,8 @@ impl Cluster {
         }
         if returns_write {
             self.revocations.await_write_return(id, ino);
-            let backs_off = self.io.config.writeback && !self.cache.delegated_dirs.contains(ino);
-            if backs_off && keep.contains(Delegation::READ) {
-                self.policy.backoff.on_lost_to_reader(self.io.now, ino);
-            } else if backs_off {
-                self.policy.backoff.on_lost(self.io.now, ino);
+            if self.io.config.writeback && !self.cache.delegated_dirs.contains(ino) {
+                self.policy.on_file_recalled(self.io.now, ino, keep.contains(Delegation::READ));
             }
         }
     }

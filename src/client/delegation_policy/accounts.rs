@@ -17,7 +17,7 @@ use dfs_proto::internal::delegation_costs::{self, CHANGE, WRITE_RECALL, WRITE_TR
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::speculation::WINDOW;
+use super::{DirectoryEvent, WINDOW};
 use crate::lru::Lru;
 
 /// Even an undisturbed write delegation must be requested and returned.
@@ -55,7 +55,7 @@ struct Account {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct DirectoryAccounts {
+pub(super) struct DirectoryAccounts {
     debt: usize,
     accounts: Lru<InodeId, Account>,
 }
@@ -63,29 +63,29 @@ pub(crate) struct DirectoryAccounts {
 /// Decisions.
 impl DirectoryAccounts {
     /// Whether the debt permits listing or acquiring the directory.
-    pub(crate) fn may_speculate(&self, directory: InodeId) -> bool {
+    pub(super) fn may_speculate(&self, directory: InodeId) -> bool {
         self.debt == 0
             || self.accounts.get(&directory).is_some_and(|it| it.requests >= UNDISTURBED_REQUESTS)
     }
 
     /// Whether the price of an earlier, vain request has been paid.
-    pub(crate) fn may_request(&self, now: Time, directory: InodeId) -> bool {
+    pub(super) fn may_request(&self, now: Time, directory: InodeId) -> bool {
         let demand = self.demand(now, directory);
         demand.spent >= demand.price
     }
 
     /// Whether the changes in this directory alone justify a request.
-    pub(crate) fn is_worth_requesting(&self, now: Time, directory: InodeId) -> bool {
+    pub(super) fn is_worth_requesting(&self, now: Time, directory: InodeId) -> bool {
         let demand = self.demand(now, directory);
         demand.spent >= demand.price.max(PRICE_MIN)
     }
 
     /// Whether the next create should wait to regain the write delegation.
-    pub(crate) fn has_paid_off(&self, now: Time, directory: InodeId) -> bool {
+    pub(super) fn has_paid_off(&self, now: Time, directory: InodeId) -> bool {
         self.demand(now, directory).has_paid_off
     }
 
-    pub(crate) fn is_shared(&self, directory: InodeId) -> bool {
+    pub(super) fn is_shared(&self, directory: InodeId) -> bool {
         self.accounts.get(&directory).is_some_and(|account| account.is_shared)
     }
 
@@ -97,55 +97,64 @@ impl DirectoryAccounts {
 
 /// Costs and savings.
 impl DirectoryAccounts {
-    /// Records a page of a listing that no application has asked for.
-    pub(crate) fn on_prefetched(&mut self, directory: InodeId, entries: usize) {
-        self.account(directory).unpaid += delegation_costs::prefetch(entries);
+    pub(super) fn record(&mut self, now: Time, directory: InodeId, event: DirectoryEvent) {
+        match event {
+            DirectoryEvent::CachedLookup => self.repay(directory, 1),
+            DirectoryEvent::CachedListing => self.repay(directory, usize::MAX),
+            DirectoryEvent::RemoteLookup => self.on_remote_request(directory),
+            DirectoryEvent::Prefetched(entries) => {
+                self.account(directory).unpaid += delegation_costs::prefetch(entries)
+            }
+            DirectoryEvent::Listed(entries) => {
+                self.account(directory).unpaid += delegation_costs::listing(entries)
+            }
+            DirectoryEvent::LocalChange => {
+                let account = self.account(directory);
+                let repaid = account.unpaid.min(CHANGE);
+                account.unpaid -= repaid;
+                account.savings += CHANGE - repaid;
+            }
+            DirectoryEvent::RemoteChange => {
+                self.on_remote_request(directory);
+                let demand = self.renew_demand(now, directory);
+                (demand.spent, demand.has_paid_off) = (demand.spent + CHANGE, false);
+            }
+            DirectoryEvent::Disturbed => {
+                if let Some(account) = self.accounts.get_mut(&directory) {
+                    self.debt = DEBT_MAX.min(self.debt + std::mem::take(&mut account.unpaid));
+                    account.requests = 0;
+                }
+            }
+            DirectoryEvent::Requested => {
+                let demand = self.renew_demand(now, directory);
+                (demand.spent, demand.has_paid_off) = (0, false);
+            }
+            DirectoryEvent::Granted => {
+                let account = self.account(directory);
+                account.unpaid += WRITE_TRANSFER;
+                account.savings = 0;
+            }
+            DirectoryEvent::Refused => self.raise_price(now, directory, PRICE_MIN),
+            DirectoryEvent::ListingFailed => self.raise_price(now, directory, PRICE_MAX),
+            DirectoryEvent::Recalled => {
+                self.account(directory).is_shared = true;
+                let has_paid_off = self.settle(now, directory, WRITE_RECALL);
+                self.renew_demand(now, directory).has_paid_off = has_paid_off;
+            }
+            DirectoryEvent::Returned => _ = self.settle(now, directory, WRITE_TRANSFER),
+        }
     }
 
-    /// Records entries that a new write delegation needs.
-    pub(crate) fn on_listed(&mut self, directory: InodeId, entries: usize) {
-        self.account(directory).unpaid += delegation_costs::listing(entries);
+    fn repay(&mut self, directory: InodeId, saved: usize) {
+        if let Some(account) = self.accounts.get_mut(&directory) {
+            account.unpaid = account.unpaid.saturating_sub(saved);
+        }
     }
 
-    pub(crate) fn on_remote_lookup(&mut self, directory: InodeId) {
+    fn on_remote_request(&mut self, directory: InodeId) {
         if self.debt > 0 {
             self.debt -= 1;
             self.account(directory).requests += 1;
-        }
-    }
-
-    pub(crate) fn on_remote_change(&mut self, now: Time, directory: InodeId) {
-        self.on_remote_lookup(directory);
-
-        let demand = self.renew_demand(now, directory);
-        demand.spent += CHANGE;
-        demand.has_paid_off = false;
-    }
-
-    pub(crate) fn on_cached_lookup(&mut self, directory: InodeId) {
-        if let Some(account) = self.accounts.get_mut(&directory) {
-            account.unpaid = account.unpaid.saturating_sub(1);
-        }
-    }
-
-    pub(crate) fn on_cached_listing(&mut self, directory: InodeId) {
-        if let Some(account) = self.accounts.get_mut(&directory) {
-            account.unpaid = 0;
-        }
-    }
-
-    pub(crate) fn on_local_change(&mut self, directory: InodeId) {
-        let account = self.account(directory);
-        let repaid = account.unpaid.min(CHANGE);
-        account.unpaid -= repaid;
-        account.savings += CHANGE - repaid;
-    }
-
-    /// Called when another session changes the directory, or needs its write delegation returned.
-    pub(crate) fn on_recall(&mut self, directory: InodeId) {
-        if let Some(account) = self.accounts.get_mut(&directory) {
-            self.debt = DEBT_MAX.min(self.debt + std::mem::take(&mut account.unpaid));
-            account.requests = 0;
         }
     }
 
@@ -164,40 +173,6 @@ impl DirectoryAccounts {
         let account = self.account(directory);
         account.demand = demand;
         &mut account.demand
-    }
-}
-
-/// The life of a write delegation.
-impl DirectoryAccounts {
-    pub(crate) fn on_requested(&mut self, now: Time, directory: InodeId) {
-        let demand = self.renew_demand(now, directory);
-        (demand.spent, demand.has_paid_off) = (0, false);
-    }
-
-    pub(crate) fn on_granted(&mut self, directory: InodeId) {
-        let account = self.account(directory);
-        account.unpaid += WRITE_TRANSFER;
-        account.savings = 0;
-    }
-
-    pub(crate) fn on_refused(&mut self, now: Time, directory: InodeId) {
-        self.raise_price(now, directory, PRICE_MIN);
-    }
-
-    pub(crate) fn on_listing_failed(&mut self, now: Time, directory: InodeId) {
-        self.raise_price(now, directory, PRICE_MAX);
-    }
-
-    pub(crate) fn on_write_recalled(&mut self, now: Time, directory: InodeId) {
-        self.account(directory).is_shared = true;
-        let has_paid_off = self.settle(now, directory, WRITE_RECALL);
-        self.renew_demand(now, directory).has_paid_off = has_paid_off;
-    }
-
-    /// Called when the session returns the delegation, so that the leader can make one of its
-    /// changes.
-    pub(crate) fn on_write_returned(&mut self, now: Time, directory: InodeId) {
-        self.settle(now, directory, WRITE_TRANSFER);
     }
 
     /// Returns whether the delegation has saved its `cost`.
@@ -222,6 +197,7 @@ impl DirectoryAccounts {
 
 #[cfg(test)]
 mod tests {
+    use super::DirectoryEvent::*;
     use super::*;
 
     const SHARED: InodeId = InodeId(2);
@@ -232,18 +208,18 @@ mod tests {
     fn changes_until_request(accounts: &mut DirectoryAccounts) -> usize {
         let mut changes = 0;
         while !accounts.is_worth_requesting(NOW, SHARED) {
-            accounts.on_remote_change(NOW, SHARED);
+            accounts.record(NOW, SHARED, RemoteChange);
             changes += 1;
         }
-        accounts.on_requested(NOW, SHARED);
+        accounts.record(NOW, SHARED, Requested);
         changes
     }
 
     fn hold_until_recalled(accounts: &mut DirectoryAccounts, changes: usize) {
-        accounts.on_granted(SHARED);
-        (0..changes).for_each(|_| accounts.on_local_change(SHARED));
-        accounts.on_recall(SHARED);
-        accounts.on_write_recalled(NOW, SHARED);
+        accounts.record(NOW, SHARED, Granted);
+        (0..changes).for_each(|_| accounts.record(NOW, SHARED, LocalChange));
+        accounts.record(NOW, SHARED, Disturbed);
+        accounts.record(NOW, SHARED, Recalled);
     }
 
     #[test]
@@ -273,27 +249,28 @@ mod tests {
     #[test]
     fn used_listing_leaves_no_debt() {
         let mut accounts = DirectoryAccounts::default();
-        accounts.on_prefetched(SHARED, 20);
-        (0..delegation_costs::prefetch(20)).for_each(|_| accounts.on_cached_lookup(SHARED));
-        accounts.on_recall(SHARED);
+        accounts.record(NOW, SHARED, Prefetched(20));
+        (0..delegation_costs::prefetch(20))
+            .for_each(|_| accounts.record(NOW, SHARED, CachedLookup));
+        accounts.record(NOW, SHARED, Disturbed);
         assert!(accounts.may_speculate(SHARED));
     }
 
     #[test]
     fn debt_spares_undisturbed_directories_and_is_repaid() {
         let mut accounts = DirectoryAccounts::default();
-        accounts.on_prefetched(SHARED, 1 << 20);
-        accounts.on_recall(SHARED);
+        accounts.record(NOW, SHARED, Prefetched(1 << 20));
+        accounts.record(NOW, SHARED, Disturbed);
         for _ in 0..UNDISTURBED_REQUESTS {
             assert!(!accounts.may_speculate(QUIET));
-            accounts.on_remote_lookup(QUIET);
+            accounts.record(NOW, QUIET, RemoteLookup);
         }
         assert!(accounts.may_speculate(QUIET));
 
         for _ in UNDISTURBED_REQUESTS..DEBT_MAX {
             assert!(!accounts.may_speculate(SHARED));
-            accounts.on_remote_lookup(SHARED);
-            accounts.on_recall(SHARED);
+            accounts.record(NOW, SHARED, RemoteLookup);
+            accounts.record(NOW, SHARED, Disturbed);
         }
         assert!(accounts.may_speculate(SHARED));
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::speculation::WINDOW;
+use super::WINDOW;
 
 /// Minimum and maximum delay before a lost or refused delegation is requested again.
 const DELAY_MIN: Duration = Duration::from_millis(100);
@@ -47,11 +47,11 @@ struct History {
 
 /// Write history and backoff state of files that were written without a delegation.
 #[derive(Debug, Default)]
-pub(crate) struct AcquisitionBackoff(BTreeMap<InodeId, History>);
+pub(super) struct AcquisitionBackoff(BTreeMap<InodeId, History>);
 
 impl AcquisitionBackoff {
     /// Records a write without a delegation. Returns whether to request one now.
-    pub(crate) fn on_written(&mut self, now: Time, ino: InodeId) -> bool {
+    pub(super) fn on_written(&mut self, now: Time, ino: InodeId) -> bool {
         let history = self.history(now, ino);
         history.writes = if now.since(history.last) <= WINDOW { history.writes + 1 } else { 1 };
         history.last = now;
@@ -63,24 +63,24 @@ impl AcquisitionBackoff {
     }
 
     /// Records an exclusive lock that goes to the leader. Returns whether it counts like a write.
-    pub(crate) fn on_remote_lock(&mut self, now: Time, ino: InodeId) -> bool {
+    pub(super) fn on_remote_lock(&mut self, now: Time, ino: InodeId) -> bool {
         let history = self.history(now, ino);
         history.locks_remotely = true;
         history.ignored_locks = history.ignored_locks.saturating_sub(1);
         history.ignored_locks == 0
     }
 
-    pub(crate) fn on_local_lock(&mut self, ino: InodeId) {
+    pub(super) fn on_local_lock(&mut self, ino: InodeId) {
         self.0.entry(ino).and_modify(|history| history.locks_remotely = false);
     }
 
     /// Whether the backoff delay has passed.
-    pub(crate) fn may_request(&self, now: Time, ino: InodeId) -> bool {
+    pub(super) fn may_request(&self, now: Time, ino: InodeId) -> bool {
         self.0.get(&ino).is_none_or(|history| now >= history.not_before)
     }
 
     /// Backs off after the delegation was recalled or refused.
-    pub(crate) fn on_lost(&mut self, now: Time, ino: InodeId) {
+    pub(super) fn on_lost(&mut self, now: Time, ino: InodeId) {
         let history = self.history(now, ino);
         // Clients that take turns locking a file may do so more slowly than any delay.
         if history.granted.is_some() && history.locks_remotely && history.buffered == 0 {
@@ -94,12 +94,12 @@ impl AcquisitionBackoff {
         history.buffered = 0;
     }
 
-    pub(crate) fn on_buffered(&mut self, ino: InodeId) {
+    pub(super) fn on_buffered(&mut self, ino: InodeId) {
         self.0.entry(ino).and_modify(|history| history.buffered += 1);
     }
 
     /// Like [`Self::on_lost`], for a recall on behalf of a reader.
-    pub(crate) fn on_lost_to_reader(&mut self, now: Time, ino: InodeId) {
+    pub(super) fn on_lost_to_reader(&mut self, now: Time, ino: InodeId) {
         match self.0.get_mut(&ino).filter(|history| history.buffered >= PAID_OFF_WRITES) {
             Some(history) => *history = History { delay: DELAY_MIN / 2, ..History::default() },
             None => self.on_lost(now, ino),
@@ -107,12 +107,12 @@ impl AcquisitionBackoff {
     }
 
     /// Allows the next request at once.
-    pub(crate) fn forget(&mut self, ino: InodeId) {
+    pub(super) fn forget(&mut self, ino: InodeId) {
         self.0.remove(&ino);
     }
 
     /// Records the outcome of a delegation request.
-    pub(crate) fn on_reply(&mut self, now: Time, ino: InodeId, granted: bool) {
+    pub(super) fn on_reply(&mut self, now: Time, ino: InodeId, granted: bool) {
         if !granted {
             return self.on_lost(now, ino);
         }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::speculation::WINDOW;
+use super::WINDOW;
 
 /// Number of misses in a burst of changes before siblings are requested.
 const MISSES_MIN: usize = 8;
@@ -27,9 +27,9 @@ const TOKENS_PER_HIT: usize = 8;
 
 /// The token bucket, and the siblings requested with its tokens.
 #[derive(Debug, Default)]
-pub(crate) struct Siblings {
+pub(super) struct Siblings {
     /// Requested or granted, but not changed yet.
-    pub(crate) unused: BTreeSet<InodeId>,
+    pub(super) unused: BTreeSet<InodeId>,
     tokens: usize,
     misses: usize,
     /// The current burst ends at this time, unless another hit or miss extends it.
@@ -39,7 +39,7 @@ pub(crate) struct Siblings {
 
 impl Siblings {
     /// Records a change that has to wait for a delegation. Returns how many siblings to request.
-    pub(crate) fn on_miss(&mut self, now: Time) -> usize {
+    pub(super) fn on_miss(&mut self, now: Time) -> usize {
         if now >= self.burst_until {
             self.misses = 0;
             self.tokens = if now >= self.no_refill_until { TOKENS_MAX } else { 0 };
@@ -51,20 +51,20 @@ impl Siblings {
         if self.misses >= MISSES_MIN { self.tokens } else { 0 }
     }
 
-    pub(crate) fn on_requested(&mut self, siblings: &[InodeId]) {
+    pub(super) fn on_requested(&mut self, siblings: &[InodeId]) {
         self.tokens -= siblings.len();
         self.unused.extend(siblings);
     }
 
     /// Records a local change to the inode.
-    pub(crate) fn on_changed(&mut self, now: Time, ino: InodeId) {
+    pub(super) fn on_changed(&mut self, now: Time, ino: InodeId) {
         if self.unused.remove(&ino) {
             self.earn(now, TOKENS_PER_HIT);
         }
     }
 
     /// Called when another session needs an inode that this one had acquired.
-    pub(crate) fn on_recalled(&mut self, now: Time) {
+    pub(super) fn on_recalled(&mut self, now: Time) {
         if !self.unused.is_empty() {
             *self = Siblings { no_refill_until: now + REFILL_AFTER_RECALL, ..Siblings::default() };
         }

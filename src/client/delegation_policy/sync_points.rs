@@ -18,26 +18,26 @@ const RESOLUTION: Duration = Duration::from_millis(100);
 
 /// The end of a flush, on both of the session's clocks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct SyncPoint {
-    pub(crate) time: Time,
-    pub(crate) timestamp: Timestamp,
+pub(super) struct SyncPoint {
+    pub(super) time: Time,
+    pub(super) timestamp: Timestamp,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct SyncPoints {
+pub(super) struct SyncPoints {
     /// By the time at which they take effect.
     pending: BTreeMap<Time, SyncPoint>,
     /// Whatever was last used before this is no longer needed.
-    pub(crate) current: SyncPoint,
+    pub(super) current: SyncPoint,
 }
 
 impl SyncPoints {
-    pub(crate) fn add(&mut self, point: SyncPoint) {
+    pub(super) fn add(&mut self, point: SyncPoint) {
         self.pending.insert((point.time + DELAY).next_multiple_of(RESOLUTION), point);
     }
 
     /// Returns whether another point has taken effect.
-    pub(crate) fn advance(&mut self, now: Time) -> bool {
+    pub(super) fn advance(&mut self, now: Time) -> bool {
         let later = self.pending.split_off(&now);
         let due = std::mem::replace(&mut self.pending, later).pop_last();
         let Some((_, point)) = due else { return false };

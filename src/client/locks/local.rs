@@ -44,8 +44,7 @@ impl Locks {
         match self.attempt(cluster, ino, lock, Some(call)) {
             Attempt::Granted => {
                 cluster.cache.delegations.mark_used(ino);
-                cluster.policy.speculation.on_locked(cluster.io.now, ino);
-                cluster.policy.backoff.on_local_lock(ino);
+                cluster.policy.on_local_lock(cluster.io.now, ino);
                 self.on_granted_locally(cluster.io.now, ino, lock.kind);
                 return LocalOutcome::Done(Ok(()));
             }

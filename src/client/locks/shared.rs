@@ -22,7 +22,6 @@ use super::demand::Demand;
 use super::{LockRequest, Locks, OwnerKey};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
-use crate::delegation_policy::speculation::UNUSED_DIRECTORY;
 
 /// Maximum number of files whose use is counted, and so of delegations.
 const FILES_MAX: usize = 4096;
@@ -102,8 +101,7 @@ impl Locks {
 
     /// Returns the delegations that have not been used for a while, or since a sync.
     pub(crate) fn return_idle_delegations(&mut self, cluster: &mut Cluster) {
-        let synced = cluster.policy.sync_points.current.time;
-        let idle_since = synced.max(cluster.now() - UNUSED_DIRECTORY);
+        let idle_since = cluster.policy.locks_idle_since(cluster.now());
         let idle = self.shared.select(|demand| demand.is_unused_since(idle_since));
 
         for (ino, kind) in Vec::from_iter(idle.map(|(key, _)| key)) {

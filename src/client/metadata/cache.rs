@@ -72,8 +72,6 @@ pub(crate) struct MetadataCache {
     pub(crate) directory_prefetch: DirectoryPrefetch,
     /// Names in busy directories.
     pub(crate) name_prefetch: NamePrefetch,
-    /// Inodes likely to be changed next.
-    pub(crate) delegation_prefetch: PrefetchWindow,
     /// Replica counts that files inherited from their directory. A file's count never changes, so
     /// caching it needs no delegation.
     replicas: Lru<InodeId, Replicas>,

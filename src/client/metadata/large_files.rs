@@ -2,7 +2,7 @@
 //!
 //! A write delegation makes other mounts drop their cached pages of the file. The client therefore
 //! skips large files when it speculatively requests delegations on the
-//! [siblings](crate::delegation_policy::siblings) of a changed file. It cannot rely on cached
+//! siblings of a changed file. It cannot rely on cached
 //! attributes for the sizes, because in a huge directory most of them have been evicted.
 
 use dfs_proto::types::{Attributes, InodeId};

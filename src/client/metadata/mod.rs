@@ -1,6 +1,7 @@
 //! Data structures for cached metadata, the delegations that protect it, and open inodes. They send
 //! no messages; [`super::cluster`] keeps them in sync with the leader.
 
+pub(crate) mod acquisitions;
 pub(crate) mod allowance;
 pub(crate) mod cache;
 pub(crate) mod covering;

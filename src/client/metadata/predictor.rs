@@ -145,9 +145,14 @@ impl PrefetchWindow {
 
     /// Records a request for these inodes.
     pub(crate) fn on_requested(&mut self, next: &[InodeId]) {
+        self.begin(next);
+        self.requests_in_flight += 1;
+    }
+
+    /// Makes these inodes the window.
+    pub(crate) fn begin(&mut self, next: &[InodeId]) {
         self.requested = next.len();
         self.unused = next.to_vec();
-        self.requests_in_flight += 1;
     }
 }
 

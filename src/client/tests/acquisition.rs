@@ -31,7 +31,7 @@ fn acquire_parent(world: &mut World) {
         if cluster.cache.delegated_dirs.contains(PARENT) {
             return;
         }
-        cluster.policy.directories.on_changed_by_leader(world.now, PARENT);
+        cluster.acquisitions.on_changed_by_leader(world.now, PARENT);
         cluster.request_write(PARENT, FileKind::Directory);
         world.drain();
         world.run_for(Duration::from_millis(20));

@@ -423,15 +423,15 @@ fn call_is_not_starved_by_later_directory_acquisitions() {
     cluster.io.map = Some(ClusterMap { level: Since(Level::OWN), ..World::with_writeback().map });
     let acquire = |cluster: &mut Cluster, ino| {
         cluster.request_write(ino, FileKind::Directory);
-        cluster.policy.directories.contains(ino)
+        cluster.acquisitions.contains(ino)
     };
     let [first, second] = [InodeId(8), InodeId(9)];
     assert!(acquire(&mut cluster, first));
     let op = Op::Rmdir { parent: InodeId(1), name: name("x") };
     assert!(cluster.blocks_op(&op));
-    cluster.policy.directories.add_waiting(CallId(5), &op);
+    cluster.acquisitions.add_waiting(CallId(5), &op);
     assert!(!acquire(&mut cluster, second));
-    assert_eq!(cluster.policy.directories.end(first), [CallId(5)].into());
+    assert_eq!(cluster.acquisitions.end(first), [CallId(5)].into());
     assert!(!cluster.blocks_op(&op) && acquire(&mut cluster, second));
 }
 

@@ -224,7 +224,7 @@ impl Credits {
         let mut idle = Vec::new();
         for (quota, credit) in &mut self.by_quota {
             let is_idle = cluster.now().since(credit.last_used) > IDLE_MAX
-                || credit.last_used < cluster.policy.sync_points.current.time;
+                || credit.last_used < cluster.policy.synced_at();
             if credit.request.is_none() && is_idle {
                 credit.unspent = QuotaUsage::ZERO;
                 idle.push(*quota);

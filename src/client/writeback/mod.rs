@@ -217,7 +217,7 @@ impl Writeback {
         // File times never go backward, even if another clock stamped the last change.
         let written = cluster.requests.journal.next_timestamp(written).max(attributes.ctime);
         let bytes = std::mem::take(bytes);
-        cluster.policy.backoff.on_buffered(ino);
+        cluster.policy.on_local_write(ino);
         self.dirty.write(now, ino, offset, bytes, written, kill_privileges);
         self.dirty.overlay(&mut attributes);
         if self.dirty.is_half_full() {
@@ -818,7 +818,7 @@ impl Writeback {
         self.credits.return_idle(cluster, &self.dirty);
         if self.charge(cluster) == 0 {
             self.reservation.is_mapped = false;
-            let synced = cluster.policy.sync_points.current.time;
+            let synced = cluster.policy.synced_at();
             let request = self.reservation.on_idle(cluster.now(), synced);
             cluster.reserve(request);
         }
@@ -851,8 +851,7 @@ impl Writeback {
         if cluster.io.environment.is_durable {
             return cluster.has_write_delegation(ino) && !cluster.open_inodes.is_open(ino);
         }
-        cluster.now() < cluster.policy.speculation.return_on_close_until
-            && self.is_new_and_closed(cluster, ino)
+        cluster.policy.returns_on_close(cluster.now()) && self.is_new_and_closed(cluster, ino)
     }
 
     /// Whether the file is dirty, has no committed data yet, and has been closed. Only files that

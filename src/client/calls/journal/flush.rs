@@ -11,7 +11,7 @@ use dfs_proto::wire::namespace::OpReply;
 
 use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
-use crate::delegation_policy::speculation::{UNUSED_FILE, WRITERS_MAX};
+use crate::delegation_policy::WRITERS_MAX;
 use crate::io::Timer;
 use crate::requests::RequestPurpose;
 use crate::requests::journal::{Entry, Removed};
@@ -165,12 +165,12 @@ impl DataPath {
     pub(crate) fn return_idle_delegations(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
         // Keep speculative delegations while a large directory is being listed. They may look
         // unused only because the call that needs them is waiting for that listing.
-        let is_listing = cluster.policy.directories.is_listing_large_directory();
+        let is_listing = cluster.acquisitions.is_listing_large_directory();
         let unused = if is_listing { Vec::new() } else { self.return_unused(cluster) };
 
         let locks = &self.locks;
         let mut idle = self.writeback.on_renewed(cluster, |ino| locks.has_any(ino));
-        idle.retain(|ino| !cluster.policy.siblings.unused.contains(ino));
+        idle.retain(|ino| !cluster.policy.is_unused_sibling(*ino));
         idle.retain(|ino| !self.return_if_idle(cluster, *ino));
         idle.extend(unused);
         idle.truncate(OPEN_WRITERS_RETURNED);
@@ -180,15 +180,11 @@ impl DataPath {
     /// Checks the delegations that are due, or all of them after a sync. Returns the unused ones
     /// that cannot be given up through the journal.
     fn return_unused(&mut self, cluster: &mut Cluster) -> Vec<InodeId> {
-        let (now, policy) = (cluster.io.now, &mut cluster.policy);
-        let is_synced = policy.sync_points.advance(now);
-        let idle_since = now - UNUSED_FILE;
-        policy.speculation.forget_locks_until(idle_since.max(policy.sync_points.current.time));
-        let due = policy.speculation.take_checked_until(if is_synced { now } else { idle_since });
+        let now = cluster.now();
+        let (due, is_synced) = cluster.policy.take_due_checks(now);
 
         let mut remaining = Vec::new();
         for ino in due {
-            cluster.policy.siblings.unused.remove(&ino);
             let held = cluster.cache.delegations.held(ino);
             if !held.contains(Delegation::WRITE) {
                 continue;
@@ -212,7 +208,7 @@ impl DataPath {
                 }
                 continue;
             }
-            cluster.policy.speculation.add(now, ino);
+            cluster.policy.on_held(now, ino);
         }
         remaining
     }
@@ -222,18 +218,15 @@ impl DataPath {
     /// be returned as unused.
     pub(crate) fn return_oldest_acquired(&mut self, cluster: &mut Cluster) {
         let now = cluster.now();
-        // Keep the newest delegations, which the application is about to use.
-        let old = cluster.policy.speculation.granted.len().saturating_sub(WRITERS_MAX / 8);
-        for _ in 0..old.min(4 * limits::ACQUIRED_INODES_MAX) {
+        for _ in 0..cluster.policy.old_checks().min(4 * limits::ACQUIRED_INODES_MAX) {
             if cluster.cache.delegations.write_delegation_count() < WRITERS_MAX - WRITERS_MAX / 8 {
                 return;
             }
-            let Some((_, ino)) = cluster.policy.speculation.granted.pop_front() else { return };
-            cluster.policy.siblings.unused.remove(&ino);
+            let Some(ino) = cluster.policy.take_oldest_check() else { return };
             let is_file = !cluster.cache.delegated_dirs.contains(ino);
             let is_returned = is_file && self.return_if_idle(cluster, ino);
             if !is_returned && cluster.cache.delegations.holds_write(ino) {
-                cluster.policy.speculation.add(now, ino);
+                cluster.policy.on_held(now, ino);
             }
         }
     }
@@ -258,7 +251,7 @@ impl DataPath {
         cluster.has_write_delegation(ino)
             && !self.writeback.dirty.is_dirty(ino)
             && !self.locks.has_unpublished(ino)
-            && !cluster.policy.directories.contains(ino)
+            && !cluster.acquisitions.contains(ino)
             && cluster.requests.journal.last_entry_of(ino).is_none()
     }
 }

@@ -28,6 +28,7 @@ use dfs_proto::wire::quota::QuotaUsage;
 use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
+use crate::delegation_policy::DirectoryEvent;
 use crate::metadata::delegated_directories::EntryName;
 use crate::metadata::dentries::Entry;
 use crate::metadata::directory_contents::Child;
@@ -84,7 +85,9 @@ impl DataPath {
 
         let outcome = self.execute(cluster, op);
         if outcome.is_ok() {
-            footprint.directories().for_each(|ino| cluster.policy.accounts.on_local_change(ino));
+            for directory in footprint.directories() {
+                cluster.policy.on_directory(cluster.io.now, directory, DirectoryEvent::LocalChange);
+            }
         }
         outcome
     }
@@ -196,7 +199,7 @@ impl DataPath {
         attributes.set_quota(directory.quota());
         let cache = &mut cluster.cache;
         cache.delegations.add_new(ino);
-        cluster.policy.speculation.add(cluster.io.now, ino);
+        cluster.policy.on_held(cluster.io.now, ino);
         for (name, acl) in inherited.acls {
             let xattrs = cache.delegations.xattrs_mut(ino).expect("a new inode is delegated");
             attributes.xattrs = xattrs.change(attributes.xattrs, name, Some(acl));

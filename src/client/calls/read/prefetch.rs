@@ -24,6 +24,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use super::chunk_prefetch::prefetch_chunks;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
+use crate::delegation_policy::DirectoryEvent;
 use crate::metadata::allowance::QUERY_BYTES;
 use crate::metadata::predictor::ListedKind;
 use crate::requests::RequestPurpose;
@@ -98,11 +99,15 @@ pub(crate) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
 
 /// Prefetches listings after a lookup or readdir. `was_cached` is true if `query` hit the cache.
 pub(crate) fn prefetch_listings(cluster: &mut Cluster, query: &Query, was_cached: bool) {
-    let (cache, accounts) = (&mut cluster.cache, &mut cluster.policy.accounts);
+    let cache = &mut cluster.cache;
+    let mut record =
+        |directory, event| cluster.policy.on_directory(cluster.io.now, directory, event);
     match *query {
-        Query::Lookup { parent, .. } if was_cached => accounts.on_cached_lookup(parent),
-        Query::Lookup { parent, .. } => accounts.on_remote_lookup(parent),
-        Query::ReadDirectory { ino, .. } if was_cached => accounts.on_cached_listing(ino),
+        Query::Lookup { parent, .. } if was_cached => record(parent, DirectoryEvent::CachedLookup),
+        Query::Lookup { parent, .. } => record(parent, DirectoryEvent::RemoteLookup),
+        Query::ReadDirectory { ino, .. } if was_cached => {
+            record(ino, DirectoryEvent::CachedListing)
+        }
         _ => {}
     }
     if !cluster.io.config.caches || !cache.delegations.allows_prefetch() {
@@ -136,7 +141,7 @@ fn list_after_miss(cluster: &mut Cluster, directory: InodeId) {
     let now = cluster.now();
     let cache = &mut cluster.cache;
     let is_affordable =
-        cache.allowance.is_available() && cluster.policy.accounts.may_speculate(directory);
+        cache.allowance.is_available() && cluster.policy.may_prefetch_listing(directory);
     let may_cache = is_affordable && cache.delegations.is_valid(now, directory, Delegation::NAMES);
     let due = cache.dentries.on_miss(directory, may_cache);
     let mut siblings = Vec::new();

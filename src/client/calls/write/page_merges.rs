@@ -123,7 +123,7 @@ impl Merges {
                 merge.requested_at = version;
                 // Unlike the request, a query recalls the delegation from its current holder.
                 cluster.query(Query::Attributes { ino }, RequestPurpose::Ignored);
-                cluster.policy.backoff.forget(ino);
+                cluster.policy.on_file_required(ino);
                 cluster.request_write(ino, FileKind::File);
             }
         }

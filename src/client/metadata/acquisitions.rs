@@ -73,6 +73,8 @@ pub(crate) struct DirectoryAcquisitions {
     /// Whether a call is waiting for all acquisitions to finish. No new one starts meanwhile, so
     /// that the call cannot starve.
     pub(crate) awaits_all: bool,
+    /// Calls that have already asked for what they need to run locally.
+    attempted: BTreeSet<CallId>,
 }
 
 /// The next step in listing a directory.
@@ -148,6 +150,16 @@ impl DirectoryAcquisitions {
     /// directory being acquired.
     pub(crate) fn may_block(&self, op: &Op) -> bool {
         may_affect_any_directory(op) && !self.in_progress.is_empty()
+    }
+
+    /// Whether the call may ask for what it needs to run locally. Each tries once, and then falls
+    /// back to the leader.
+    pub(crate) fn take_attempt(&mut self, call: CallId) -> bool {
+        self.attempted.insert(call)
+    }
+
+    pub(crate) fn on_call_finished(&mut self, call: CallId) {
+        self.attempted.remove(&call);
     }
 
     /// Adds a call whose operation has to wait.
