@@ -20,6 +20,7 @@ mod data_path;
 mod delegations;
 mod journal;
 mod long_waits;
+mod operations;
 mod pipelined_renames;
 mod range;
 pub(crate) mod read;
@@ -46,12 +47,11 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, Epoch, FileKind, InodeId, NodeId};
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Request, Response, StatusReport};
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SetLock, WriteAt};
+use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SetLock, WriteAt};
 
 use self::compaction::overwritten_slots::Attempt;
 use self::compaction::planner::CompactionPlanner;
 use self::data_path::{DataPath, Finished};
-use self::journal::local::{WaitReason, directories_to_return};
 use self::range::RangeWork;
 use self::read::extents::ExtentMap;
 use self::read::prefetch::{prefetch_listings, prefetch_xattrs};
@@ -61,7 +61,6 @@ use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
 use crate::config::InjectedBug;
-use crate::delegation_policy::DirectoryEvent;
 use crate::ids::{CallId, Caller, Token};
 use crate::interface::{Call, Reply};
 use crate::io::Timer;
@@ -230,69 +229,11 @@ impl Calls {
     }
 
     /// Starts a new call, or restarts a deferred one.
-    fn begin(&mut self, cluster: &mut Cluster, mut new: Submitted) {
-        let Call::Op(op) = &mut new.call else { return self.begin_remote(cluster, new) };
-        cluster.cancel_read(op);
-        // A write delegation on the new directory is useless without the journal.
-        if let Op::Create { kind: NewKind::Directory, acquire_write, .. } = op {
-            *acquire_write &= cluster.journals_changes();
+    fn begin(&mut self, cluster: &mut Cluster, new: Submitted) {
+        match new.call {
+            Call::Op(_) => self.begin_operation(cluster, new),
+            _ => self.begin_remote(cluster, new),
         }
-        if cluster.blocks_op(op) {
-            cluster.acquisitions.add_waiting(new.id, op);
-            return self.postpone(cluster, new);
-        }
-        if cluster.uncover_for(new.id, op) {
-            return self.postpone(cluster, new);
-        }
-        if let Some(files) = self.changes_before_rename(cluster, new.id, op) {
-            return self.defer_for(cluster, new, files, Resume::Begin, WaitPurpose::Rename);
-        }
-
-        let changed = cluster.predicted_change(op);
-        let result = match self.data.run_locally(cluster, op) {
-            Ok(_) if self.directory_renames.contains_key(&new.id) => {
-                return self.flush_rename(cluster, new.id, new.token);
-            }
-            Ok(replied) => Ok(Reply::Op(replied)),
-            Err(WaitReason::Refused(status)) => {
-                self.directory_renames.remove(&new.id);
-                Err(status)
-            }
-            Err(WaitReason::Space) => return self.await_space(cluster, new),
-            Err(WaitReason::Journal) => {
-                let last = cluster.requests.journal.last_entry().map(|last| (JOURNAL, last));
-                return self.defer(cluster, new, last.into_iter().collect(), Resume::Begin);
-            }
-            Err(WaitReason::Commit(ino)) => return self.await_commit(cluster, new, ino),
-            Err(WaitReason::Chunk(ino)) => return self.await_chunk(cluster, new, ino),
-            // Ask only once, because a large ACL is not cached.
-            Err(WaitReason::DefaultAcl(ino)) if cluster.acquisitions.take_attempt(new.id) => {
-                return self.await_default_acl(cluster, new, ino);
-            }
-            Err(WaitReason::Leader | WaitReason::DefaultAcl(_)) => {
-                if let Some(directory) = op.footprint().directories().next() {
-                    self.data.writeback.announce_credit(cluster, directory);
-                }
-                let directories = directories_to_return(cluster, op);
-                if cluster.regain_directory(op)
-                    || self.request_delegations(cluster, new.id, op, !directories.is_empty())
-                {
-                    cluster.acquisitions.add_waiting(new.id, op);
-                    return self.postpone(cluster, new);
-                }
-                for directory in directories {
-                    cluster.policy.on_directory(cluster.now(), directory, DirectoryEvent::Returned);
-                    self.return_write_delegation(cluster, directory);
-                }
-                // The cache may have lost the source's entry with those directories.
-                if let Some(files) = self.changes_before_rename(cluster, new.id, op) {
-                    return self.defer_for(cluster, new, files, Resume::Begin, WaitPurpose::Rename);
-                }
-                return self.begin_remote(cluster, new);
-            }
-        };
-        cluster.complete_call(new.token, result);
-        changed.into_iter().for_each(|ino| cluster.on_changed_as_predicted(ino));
     }
 
     /// Starts any call other than a locally executed operation.

@@ -39,8 +39,8 @@ pub(crate) struct DelegationPolicy {
 
 /// Directories: each has an [account](accounts) of what its delegation costs and saves.
 impl DelegationPolicy {
-    /// `is_listed` says that its complete listing is cached. That costs nothing more, and shows that
-    /// nobody has changed the directory since.
+    /// `is_listed` says that its complete listing is cached. That costs nothing more, and shows
+    /// that nobody has changed the directory since.
     pub(crate) fn may_request_directory(&self, now: Time, ino: InodeId, is_listed: bool) -> bool {
         self.accounts.may_request(now, ino) && (self.accounts.may_speculate(ino) || is_listed)
     }
@@ -53,8 +53,8 @@ impl DelegationPolicy {
     /// Whether a rename may request the directory. Otherwise publishing one file would take it from
     /// the sessions that use it next.
     ///
-    /// One that nobody has recalled is exempt if the rename `needs_more` delegations anyway. Renames
-    /// of existing files are usually part of a traversal, which its first request lets us predict.
+    /// One that nobody has recalled is exempt if the rename `needs_more` delegations anyway.
+    /// Renames of existing files are usually part of a traversal, which can then be predicted.
     pub(crate) fn wants_for_rename(&self, now: Time, directory: InodeId, needs_more: bool) -> bool {
         let is_exempt = needs_more && !self.accounts.is_shared(directory);
         is_exempt || self.wants_directory(now, directory)

@@ -1,9 +1,9 @@
 //! Predicts the inodes that a traversal will change next.
 //!
-//! Without delegations, `rm -r`, `chmod -R` and `git checkout` would wait for a Raft round per file.
-//! When a second change in a row would go to the leader, the session requests the delegations to
-//! execute that change locally. It also requests delegations on up to 64 inodes that come next in
-//! recent directory listings, and on more when half of those have been changed. The leader skips
+//! Without delegations, `rm -r`, `chmod -R` and `git checkout` would wait for a Raft round per
+//! file. When a second change in a row would go to the leader, the session requests the delegations
+//! to execute that change locally. It also requests delegations on up to 64 inodes that come next
+//! in recent directory listings, and on more when half of those have been changed. The leader skips
 //! inodes that other sessions are using.
 //!
 //! A vanished session blocks whatever it holds, so the prediction stays inside the tree that is

@@ -108,7 +108,7 @@ enum Priority {
 }
 
 /// A slot to compact, and the call that waits for it, if any.
-type Job = (InodeId, u64, Option<CallId>);
+type DueSlot = (InodeId, u64, Option<CallId>);
 
 /// A file, and the index of a slot in it.
 type SlotKey = (InodeId, u64);
@@ -122,7 +122,7 @@ pub(crate) struct CompactionPlanner {
     sizes: BTreeMap<InodeId, u64>,
     sharing: BTreeMap<InodeId, Sharing>,
     /// The compactions that calls wait for.
-    queue: VecDeque<Job>,
+    queue: VecDeque<DueSlot>,
     running: BTreeSet<SlotKey>,
     /// The unfinished files of the running batch. No slot of low priority starts meanwhile.
     batch: BTreeSet<InodeId>,
@@ -294,7 +294,7 @@ impl CompactionPlanner {
     /// Removes the calls that wait for this slot, oldest first. They share one compaction, since
     /// each of their own would upload the slot again, and could fail for the same reason.
     pub(crate) fn take_waiting(&mut self, ino: InodeId, slot: u64) -> Vec<CallId> {
-        let is_same = |job: &Job| (job.0, job.1) == (ino, slot);
+        let is_same = |job: &DueSlot| (job.0, job.1) == (ino, slot);
         let calls =
             self.queue.iter().rev().filter(|job| is_same(job)).filter_map(|job| job.2).collect();
         self.queue.retain(|job| !is_same(job));
@@ -434,7 +434,7 @@ impl CompactionPlanner {
 
     /// Returns the slot to compact now, if any. Idle compactions are paced more slowly while
     /// applications keep the client `busy`.
-    pub(crate) fn next(&mut self, now: Time, busy: bool) -> Option<Job> {
+    pub(crate) fn next(&mut self, now: Time, busy: bool) -> Option<DueSlot> {
         if self.running.len() >= self.running_max() {
             return None;
         }
