@@ -18,7 +18,7 @@
 //! | `locks`, `writeback` | file locks; dirty data and the space reserved for it |
 //! | `chunks` | chunk transfers and the chunk cache |
 //! | `cluster` | cache coherence: applies replies and recalls, and reports open files |
-//! | `metadata`, `delegation_policy` | cached metadata and delegations; which to request or return |
+//! | `metadata`, `delegation_policy` | cached metadata and delegations; which to request or keep |
 //! | `requests` | RPCs to the leader: routing, retries, deduplication and the journal |
 //! | `io`, `jobs` | links, timers, random numbers and the cluster map; work for other threads |
 //!

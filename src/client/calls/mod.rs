@@ -949,11 +949,7 @@ impl Calls {
         // their caches. An uncached inode is skipped because it could be a directory.
         let attrs = cluster.cache.delegations.cached_attributes(ino);
         let is_file = attrs.is_some_and(|attrs| attrs.kind == FileKind::File);
-        if lock.mode == Some(LockMode::Exclusive)
-            && is_file
-            && !cluster.cache.delegations.holds_write(ino)
-            && cluster.policy.on_remote_lock(cluster.io.now, ino)
-        {
+        if lock.mode == Some(LockMode::Exclusive) && is_file {
             cluster.on_written_through(ino);
         }
         match self.data.locks.begin(cluster, id, ino, &lock, route) {

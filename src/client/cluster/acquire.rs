@@ -13,7 +13,6 @@ use dfs_proto::wire::namespace::Op;
 use crate::cluster::Cluster;
 use crate::delegation_policy::{DirectoryEvent, WRITERS_MAX};
 use crate::metadata::dentries::Entry;
-use crate::metadata::large_files::is_large;
 use crate::metadata::predictor::ListedKind;
 use crate::requests::{Completed, RequestPurpose};
 
@@ -24,6 +23,8 @@ const CHILDREN_SEARCHED_MAX: usize = 1 << 10;
 /// If listing order predicts at most this many inodes, the changed file's siblings (the files in
 /// the same directory) are requested too, in the same request.
 const SHORT_PREDICTION_MAX: usize = 4;
+/// Siblings that are known to be larger are skipped, because other mounts would drop their pages.
+const SIBLING_BYTES_MAX: u64 = 1 << 20;
 
 impl Cluster {
     /// Whether the session may request a write delegation on the inode now.
@@ -153,10 +154,9 @@ impl Cluster {
         let delegated = &self.cache.delegated_dirs;
         let files = delegated.files_after(directory, ino);
         let is_candidate = |&file: &InodeId| {
-            let is_small_file = match self.cache.delegations.cached_attributes(file) {
-                Some(attrs) => attrs.kind != FileKind::Directory && !is_large(attrs),
-                None => !self.large_files.contains(file),
-            };
+            let attributes = self.cache.delegations.cached_attributes(file);
+            let is_small_file = attributes
+                .is_none_or(|it| it.kind != FileKind::Directory && it.size <= SIBLING_BYTES_MAX);
             // Pick only files that match `ino` in being private (unreachable by other sessions) or
             // not. Private files can be renamed and unlinked without their own delegations, so the
             // two kinds need delegations for different operations.

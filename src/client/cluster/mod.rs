@@ -38,7 +38,6 @@ use crate::metadata::covering::Covering;
 use crate::metadata::delegations::Retention;
 use crate::metadata::file_pages::{self, FilePages};
 use crate::metadata::in_flight::unlinked_by;
-use crate::metadata::large_files::LargeFiles;
 use crate::metadata::layouts::Layouts;
 use crate::metadata::open_inodes::{AwaitingReports, OpenInodes};
 use crate::metadata::read_times::Reads;
@@ -65,7 +64,6 @@ pub(crate) struct Cluster {
     reads: Reads,
     /// When the leader may next be told of a refused write.
     next_refusal_report: Time,
-    large_files: LargeFiles,
     /// The latest time that was reported for a busy directory.
     last_reported: Timestamp,
     /// Decides when to request and return write delegations.
@@ -106,7 +104,6 @@ impl Cluster {
             scans: Scans::default(),
             reads: Reads::default(),
             next_refusal_report: Time(0),
-            large_files: LargeFiles::default(),
             last_reported: Timestamp::default(),
             policy: DelegationPolicy::default(),
             acquisitions: DirectoryAcquisitions::default(),
@@ -273,7 +270,6 @@ impl Cluster {
         if let Ok(response) = &mut completed.result {
             for attributes in attributes_in(response) {
                 self.overlay_unflushed(attributes);
-                self.large_files.observe(attributes);
                 self.open_inodes.observe(attributes);
             }
         }

@@ -80,7 +80,6 @@ impl Cluster {
         // delegation too.
         if !keep.contains(Delegation::READ) {
             self.write_returns.extend(self.cache.delegated_dirs.parent(ino));
-            self.large_files.insert(ino); // The change may grow the file.
             self.cache.charge_recall(ino);
             self.file_pages.void(ino);
         }
@@ -122,7 +121,7 @@ impl Cluster {
         if returns_write {
             self.revocations.await_write_return(id, ino);
             if self.io.config.writeback && !self.cache.delegated_dirs.contains(ino) {
-                self.policy.on_file_recalled(self.io.now, ino, keep.contains(Delegation::READ));
+                self.policy.on_file_recalled(self.io.now, ino);
             }
         }
     }
@@ -330,7 +329,6 @@ impl Cluster {
         for ino in inos {
             // As in `revoke_inode`, another session may have added a hard link.
             self.write_returns.extend(self.cache.delegated_dirs.parent(ino));
-            self.large_files.insert(ino);
             self.cache.end_directory_delegation(ino);
             self.drop_write_delegation(ino);
         }

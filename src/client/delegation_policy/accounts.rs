@@ -2,10 +2,8 @@
 //! [`delegation_costs`]. It decides when the session acquires a directory, or lists it on
 //! speculation.
 //!
-//! A write delegation is requested once the changes through the leader have cost as much as its
-//! *price*. If it is recalled after its local changes have paid for that, the next create requests
-//! it again. If it is lost sooner or refused, the price doubles. Nothing depends on the network's
-//! speed.
+//! A write delegation has a [`Price`]. If it is recalled after its local changes have paid for
+//! that, the next create requests it again.
 //!
 //! A shared cache has hundreds of directories, and a session visits each one too rarely to learn
 //! its price. What is unpaid of a listing or an acquisition at the directory's next recall
@@ -17,25 +15,43 @@ use dfs_proto::internal::delegation_costs::{self, CHANGE, WRITE_RECALL, WRITE_TR
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::{DirectoryEvent, WINDOW};
+use super::price::{Price, WINDOW};
 use crate::lru::Lru;
 
-/// Even an undisturbed write delegation must be requested and returned.
-const PRICE_MIN: usize = 2 * WRITE_TRANSFER;
-/// These bound how long past contention can slow down the session.
-const PRICE_MAX: usize = 128 * CHANGE;
+/// This bounds how long past contention can slow down the session.
 const DEBT_MAX: usize = 128 * CHANGE;
 /// The requests in one directory, without a recall, that justify speculation despite a debt.
 const UNDISTURBED_REQUESTS: usize = 32;
 const DIRECTORIES_MAX: usize = 1024;
 
+/// What a directory has cost or saved.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum DirectoryEvent {
+    CachedLookup,
+    RemoteLookup,
+    CachedListing,
+    /// This many entries were listed that no application has asked for.
+    Prefetched(usize),
+    LocalChange,
+    RemoteChange,
+    /// Another session changes the directory, or needs its write delegation returned.
+    Disturbed,
+    /// The rest concern its write delegation.
+    Requested,
+    Granted,
+    Refused,
+    /// This many entries were listed for it.
+    Listed(usize),
+    ListingFailed,
+    Recalled,
+    /// The session has returned it, so that the leader can make one of its changes.
+    Returned,
+}
+
 /// The case for requesting a write delegation. It lapses after a pause of [`WINDOW`].
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
-    /// The cost of the changes through the leader since the last request.
-    spent: usize,
-    /// 0 unless the last request was in vain.
-    price: usize,
+    price: Price,
     /// The delegation was recalled after it had paid off, and no change has followed yet.
     has_paid_off: bool,
     expires: Time,
@@ -68,16 +84,8 @@ impl DirectoryAccounts {
             || self.accounts.get(&directory).is_some_and(|it| it.requests >= UNDISTURBED_REQUESTS)
     }
 
-    /// Whether the price of an earlier, vain request has been paid.
-    pub(super) fn may_request(&self, now: Time, directory: InodeId) -> bool {
-        let demand = self.demand(now, directory);
-        demand.spent >= demand.price
-    }
-
-    /// Whether the changes in this directory alone justify a request.
-    pub(super) fn is_worth_requesting(&self, now: Time, directory: InodeId) -> bool {
-        let demand = self.demand(now, directory);
-        demand.spent >= demand.price.max(PRICE_MIN)
+    pub(super) fn price(&self, now: Time, directory: InodeId) -> Price {
+        self.demand(now, directory).price
     }
 
     /// Whether the next create should wait to regain the write delegation.
@@ -116,8 +124,7 @@ impl DirectoryAccounts {
             }
             DirectoryEvent::RemoteChange => {
                 self.on_remote_request(directory);
-                let demand = self.renew_demand(now, directory);
-                (demand.spent, demand.has_paid_off) = (demand.spent + CHANGE, false);
+                self.renew_demand(now, directory).price.on_remote_change();
             }
             DirectoryEvent::Disturbed => {
                 if let Some(account) = self.accounts.get_mut(&directory) {
@@ -125,17 +132,14 @@ impl DirectoryAccounts {
                     account.requests = 0;
                 }
             }
-            DirectoryEvent::Requested => {
-                let demand = self.renew_demand(now, directory);
-                (demand.spent, demand.has_paid_off) = (0, false);
-            }
+            DirectoryEvent::Requested => self.renew_demand(now, directory).price.restart(),
             DirectoryEvent::Granted => {
                 let account = self.account(directory);
                 account.unpaid += WRITE_TRANSFER;
                 account.savings = 0;
             }
-            DirectoryEvent::Refused => self.raise_price(now, directory, PRICE_MIN),
-            DirectoryEvent::ListingFailed => self.raise_price(now, directory, PRICE_MAX),
+            DirectoryEvent::Refused => self.renew_demand(now, directory).price.on_refused(),
+            DirectoryEvent::ListingFailed => _ = self.settle(now, directory, usize::MAX),
             DirectoryEvent::Recalled => {
                 self.account(directory).is_shared = true;
                 let has_paid_off = self.settle(now, directory, WRITE_RECALL);
@@ -169,7 +173,8 @@ impl DirectoryAccounts {
     }
 
     fn renew_demand(&mut self, now: Time, directory: InodeId) -> &mut Demand {
-        let demand = Demand { expires: now + WINDOW, ..self.demand(now, directory) };
+        let price = self.price(now, directory);
+        let demand = Demand { price, has_paid_off: false, expires: now + WINDOW };
         let account = self.account(directory);
         account.demand = demand;
         &mut account.demand
@@ -179,19 +184,7 @@ impl DirectoryAccounts {
     fn settle(&mut self, now: Time, directory: InodeId, cost: usize) -> bool {
         let savings = std::mem::take(&mut self.account(directory).savings);
         tracing::debug!(%directory, savings, cost, "a directory's write delegation ends");
-
-        if savings < cost {
-            self.raise_price(now, directory, cost - savings);
-            return false;
-        }
-        *self.renew_demand(now, directory) = Demand { expires: now + WINDOW, ..Demand::default() };
-        true
-    }
-
-    fn raise_price(&mut self, now: Time, directory: InodeId, loss: usize) {
-        let demand = self.renew_demand(now, directory);
-        demand.price = (2 * demand.price).clamp(loss, PRICE_MAX);
-        (demand.spent, demand.has_paid_off) = (0, false);
+        self.renew_demand(now, directory).price.settle(savings, cost)
     }
 }
 
@@ -207,7 +200,7 @@ mod tests {
     /// Changes the directory through the leader until a request is due, and makes that request.
     fn changes_until_request(accounts: &mut DirectoryAccounts) -> usize {
         let mut changes = 0;
-        while !accounts.is_worth_requesting(NOW, SHARED) {
+        while !accounts.price(NOW, SHARED).is_earned() {
             accounts.record(NOW, SHARED, RemoteChange);
             changes += 1;
         }
@@ -238,12 +231,12 @@ mod tests {
         for changes in [2, 7, 14, 28, 56, 112, 128, 128] {
             assert_eq!(changes_until_request(&mut accounts), changes);
             hold_until_recalled(&mut accounts, 0);
-            assert!(!accounts.may_request(NOW, SHARED));
+            assert!(!accounts.price(NOW, SHARED).is_paid());
         }
-        assert!(accounts.may_request(NOW + 2 * WINDOW, SHARED), "a later job starts afresh");
+        assert!(accounts.price(NOW + 2 * WINDOW, SHARED).is_paid(), "a later job starts afresh");
 
         hold_until_recalled(&mut accounts, 100);
-        assert!(accounts.may_request(NOW, SHARED));
+        assert!(accounts.price(NOW, SHARED).is_paid());
     }
 
     #[test]

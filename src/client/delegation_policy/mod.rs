@@ -7,30 +7,29 @@
 //! result wrong.
 
 mod accounts;
-mod backoff;
+mod files;
 mod prediction;
+pub(crate) mod price;
 mod returns;
 mod siblings;
 mod sync_points;
-
-use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
 
+pub(crate) use self::accounts::DirectoryEvent;
+use self::price::WINDOW;
 use self::sync_points::SyncPoint;
 use crate::metadata::predictor::Listings;
 
-/// Changes belong together while their gaps are at most this long.
-const WINDOW: Duration = Duration::from_secs(2);
 /// A session with this many write delegations sends no batched requests for more.
 pub(crate) const WRITERS_MAX: usize = limits::CLIENT_WRITERS_MAX / 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct DelegationPolicy {
     accounts: accounts::DirectoryAccounts,
-    backoff: backoff::AcquisitionBackoff,
+    files: files::FileAccounts,
     prediction: prediction::Prediction,
     siblings: siblings::Siblings,
     returns: returns::Returns,
@@ -42,12 +41,12 @@ impl DelegationPolicy {
     /// `is_listed` says that its complete listing is cached. That costs nothing more, and shows
     /// that nobody has changed the directory since.
     pub(crate) fn may_request_directory(&self, now: Time, ino: InodeId, is_listed: bool) -> bool {
-        self.accounts.may_request(now, ino) && (self.accounts.may_speculate(ino) || is_listed)
+        self.accounts.price(now, ino).is_paid() && (self.accounts.may_speculate(ino) || is_listed)
     }
 
     /// Whether the changes in this directory alone justify a request.
     pub(crate) fn wants_directory(&self, now: Time, directory: InodeId) -> bool {
-        self.accounts.is_worth_requesting(now, directory)
+        self.accounts.price(now, directory).is_earned()
     }
 
     /// Whether a rename may request the directory. Otherwise publishing one file would take it from
@@ -74,65 +73,33 @@ impl DelegationPolicy {
     }
 }
 
-/// What a directory has cost or saved.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum DirectoryEvent {
-    CachedLookup,
-    RemoteLookup,
-    CachedListing,
-    /// This many entries were listed that no application has asked for.
-    Prefetched(usize),
-    LocalChange,
-    RemoteChange,
-    /// Another session changes the directory, or needs its write delegation returned.
-    Disturbed,
-    /// The rest concern its write delegation.
-    Requested,
-    Granted,
-    Refused,
-    /// This many entries were listed for it.
-    Listed(usize),
-    ListingFailed,
-    Recalled,
-    /// The session has returned it, so that the leader can make one of its changes.
-    Returned,
-}
-
-/// Files: requested after repeated writes or locks, with a [backoff] under contention.
+/// Files: requested after repeated writes or exclusive locks, by the same [price] as directories.
 impl DelegationPolicy {
     pub(crate) fn may_request_file(&self, now: Time, file: InodeId) -> bool {
-        self.backoff.may_request(now, file)
+        self.files.price(now, file).is_paid()
     }
 
-    /// Records a write through the leader. Returns whether to request the delegation now.
+    /// Records a write or lock through the leader. Returns whether to request the delegation now.
     pub(crate) fn on_remote_write(&mut self, now: Time, file: InodeId) -> bool {
-        self.backoff.on_written(now, file)
-    }
-
-    /// Records an exclusive lock that goes to the leader. Returns whether it counts like a write.
-    pub(crate) fn on_remote_lock(&mut self, now: Time, file: InodeId) -> bool {
-        self.backoff.on_remote_lock(now, file)
+        self.files.on_remote_change(now, file)
     }
 
     pub(crate) fn on_local_write(&mut self, file: InodeId) {
-        self.backoff.on_buffered(file);
+        self.files.on_local_change(file);
     }
 
     pub(crate) fn on_local_lock(&mut self, now: Time, file: InodeId) {
         self.returns.locked.insert(file, now);
-        self.backoff.on_local_lock(file);
+        self.files.on_local_change(file);
     }
 
     /// Called when a write cannot proceed without the delegation, whatever that costs.
     pub(crate) fn on_file_required(&mut self, file: InodeId) {
-        self.backoff.forget(file);
+        self.files.forget(file);
     }
 
-    pub(crate) fn on_file_recalled(&mut self, now: Time, file: InodeId, is_for_reader: bool) {
-        match is_for_reader {
-            true => self.backoff.on_lost_to_reader(now, file),
-            false => self.backoff.on_lost(now, file),
-        }
+    pub(crate) fn on_file_recalled(&mut self, now: Time, file: InodeId) {
+        self.files.on_recalled(now, file);
     }
 }
 
@@ -211,7 +178,8 @@ impl DelegationPolicy {
         match (is_directory, is_granted) {
             (true, true) => self.on_directory(now, ino, DirectoryEvent::Granted),
             (true, false) => self.on_directory(now, ino, DirectoryEvent::Refused),
-            (false, _) => self.backoff.on_reply(now, ino, is_granted),
+            (false, true) => {}
+            (false, false) => self.files.on_refused(now, ino),
         }
     }
 

@@ -15,7 +15,7 @@ use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::WINDOW;
+use super::price::WINDOW;
 use crate::metadata::predictor::{Listings, PrefetchWindow};
 
 #[derive(Debug, Default)]

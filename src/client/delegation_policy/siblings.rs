@@ -15,7 +15,7 @@ use std::time::Duration;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 
-use super::WINDOW;
+use super::price::WINDOW;
 
 /// Number of misses in a burst of changes before siblings are requested.
 const MISSES_MIN: usize = 8;

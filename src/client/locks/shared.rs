@@ -68,7 +68,7 @@ impl Locks {
             && !self.holds_delegation(ino, kind)
             && !self.owners.contains_key(&OwnerKey::delegation(ino, kind))
             && self.granted_count + self.delegated.count() < limits::LOCKS_PER_SESSION_MAX / 2;
-        let demand = self.shared.use_or_insert((ino, kind), Demand::new);
+        let demand = self.shared.use_or_insert((ino, kind), Demand::default);
         if may_request && demand.earns_delegation(cluster.now()) {
             self.set_delegation(cluster, ino, kind, Some(LockMode::Shared));
         }

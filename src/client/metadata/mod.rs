@@ -15,7 +15,6 @@ mod hashed_names;
 pub(crate) mod in_flight;
 mod inode_set;
 mod kept_names;
-pub(crate) mod large_files;
 pub(crate) mod layouts;
 mod name_prefetch;
 pub(crate) mod open_inodes;

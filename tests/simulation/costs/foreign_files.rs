@@ -221,11 +221,13 @@ fn delegation_is_returned_after_rename() {
     let client = cluster.writeback_client();
     let own = cluster.add_inode(client, create_op(ROOT, "own", NewKind::Directory, true));
     let log = cluster.add_inode(client, create_op(own, "log", NewKind::File, true));
-    cluster.run.run_for(5 * SECOND);
+    cluster.run.run_for(3 * SECOND);
     // This recalls the file's delegation, but not the directory's.
     cluster.call(other, Call::Query(Query::Attributes { ino: log }));
     let is_writer = |cluster: &Cluster| cluster.leader().namespace().writer(log).is_some();
     assert!(!is_writer(&cluster));
+    // The price of that recall lapses meanwhile.
+    cluster.run.run_for(2 * SECOND);
     for n in 0..5 {
         cluster.run.run_for(SECOND);
         cluster.write(client, log, n * 500, &content(n, 500));
