@@ -107,10 +107,11 @@ impl Listings {
         let (ino, mut wanted, _) = self.0[at];
         let known = [ino, wanted];
         let further = self.0[..at].iter().rev().filter_map(move |&(listed, parent, _)| {
-            (listed == wanted).then(|| {
-                wanted = parent;
-                parent
-            })
+            if listed != wanted {
+                return None;
+            }
+            wanted = parent;
+            Some(parent)
         });
         known.into_iter().chain(further)
     }
