@@ -354,12 +354,6 @@ impl Io {
         self.waiters.values().any(|waiter| matches!(waiter, Waiter::Probe(at) if at == address))
     }
 
-    /// Requests in flight, oldest first.
-    #[cfg(test)]
-    pub(crate) fn unanswered(&self) -> Vec<(Ticket, Waiter)> {
-        self.waiters.iter().map(|(ticket, waiter)| (*ticket, waiter.clone())).collect()
-    }
-
     // --- outputs
 
     pub(crate) fn output(&mut self, output: Output) {
@@ -384,5 +378,17 @@ impl Io {
         assert_eq!(self.timers_by_time.len(), self.timers.len());
         let recomputed = [Timer::Compaction, Timer::Writeback, Timer::HeldCommits, Timer::Journal];
         assert_eq!(recomputed.map(|timer| self.timers.get(&timer).copied()), self.recomputed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Io {
+        /// Requests in flight, oldest first.
+        pub(crate) fn unanswered(&self) -> Vec<(Ticket, Waiter)> {
+            self.waiters.iter().map(|(ticket, waiter)| (*ticket, waiter.clone())).collect()
+        }
     }
 }

@@ -129,7 +129,7 @@ pub(super) fn umask() -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::delegations::blank_for_test;
+    use crate::tests::blank_for_test;
 
     /// The permissions of a file that replaces nothing.
     fn new() -> Access {

@@ -221,7 +221,7 @@ impl RangeWork {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::delegations::blank_for_test;
+    use crate::tests::blank_for_test;
     use dfs_proto::types::{Epoch, Term};
     use dfs_proto::wire::namespace::SeekTarget;
 

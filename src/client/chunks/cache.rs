@@ -96,12 +96,6 @@ impl ChunkCache {
         self.bytes_max as u64
     }
 
-    /// Current memory use.
-    #[cfg(test)]
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
     pub(crate) fn check_invariants(&self) {
         assert!(self.bytes <= self.bytes_max);
         let costs = self.entries.values().map(cost);
@@ -113,6 +107,13 @@ impl ChunkCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl ChunkCache {
+        /// Current memory use.
+        pub(crate) fn bytes(&self) -> usize {
+            self.bytes
+        }
+    }
 
     const OVERHEAD: usize = RANGE_OVERHEAD_BYTES;
 

@@ -858,8 +858,8 @@ pub(crate) fn attributes_in(response: &mut Response) -> Vec<&mut Attributes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::delegations::blank_for_test;
     use crate::requests::RequestPurpose;
+    use crate::tests::blank_for_test;
     use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
     use dfs_proto::types::{Epoch, RequestNumber, Term};
     use dfs_proto::wire::namespace::{LockWait, SetLock};

@@ -795,32 +795,9 @@ impl DelegationTable {
 }
 
 #[cfg(test)]
-pub(crate) fn blank_for_test(ino: InodeId) -> Attributes {
-    let zero = dfs_proto::types::Timestamp::default();
-    Attributes {
-        ino,
-        kind: FileKind::File,
-        mode: 0,
-        uid: 0,
-        gid: 0,
-        links: 1,
-        size: 0,
-        blocks: 0,
-        atime: zero,
-        mtime: zero,
-        ctime: zero,
-        rdev: 0,
-        version: 0,
-        data_version: 0,
-        parent: InodeId(1),
-        xattrs: Default::default(),
-        replicas: Default::default(),
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::blank_for_test;
 
     const A: InodeId = InodeId(10);
     const B: InodeId = InodeId(11);

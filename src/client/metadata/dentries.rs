@@ -404,10 +404,8 @@ mod tests {
     }
 
     fn entry(n: u64) -> DirectoryEntry {
-        let attributes = Attributes {
-            parent: DIRECTORY,
-            ..crate::metadata::delegations::blank_for_test(InodeId(100 + n))
-        };
+        let attributes =
+            Attributes { parent: DIRECTORY, ..crate::tests::blank_for_test(InodeId(100 + n)) };
         DirectoryEntry {
             name: name(&n.to_string()),
             cookie: Cookie(n),

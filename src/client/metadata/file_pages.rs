@@ -277,7 +277,7 @@ mod tests {
     use dfs_proto::wire::namespace::FileLayout;
 
     use super::*;
-    use crate::metadata::delegations::blank_for_test;
+    use crate::tests::blank_for_test;
 
     const DIRECTORY: InodeId = InodeId(1);
 

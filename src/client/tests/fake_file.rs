@@ -1,7 +1,6 @@
 //! The fake leader's model of a file: a size, a list of extents and a version.
 
 use super::*;
-use crate::metadata::delegations::blank_for_test;
 
 #[derive(Default)]
 pub(super) struct File {
@@ -67,6 +66,29 @@ fn cut(extent: &Extent, from: u64, until: u64) -> Extent {
 
 /// The one inode that has an extended attribute.
 const WITH_CAPABILITY: InodeId = InodeId(12);
+
+pub(crate) fn blank_for_test(ino: InodeId) -> Attributes {
+    let zero = Timestamp::default();
+    Attributes {
+        ino,
+        kind: FileKind::File,
+        mode: 0,
+        uid: 0,
+        gid: 0,
+        links: 1,
+        size: 0,
+        blocks: 0,
+        atime: zero,
+        mtime: zero,
+        ctime: zero,
+        rdev: 0,
+        version: 0,
+        data_version: 0,
+        parent: InodeId(1),
+        xattrs: Default::default(),
+        replicas: Default::default(),
+    }
+}
 
 pub(super) fn attributes(ino: InodeId, file: &File) -> Attributes {
     Attributes {

@@ -10,7 +10,7 @@ use super::*;
 use crate::cluster::Cluster;
 use crate::ids::{CallId, InvalidationId};
 use crate::io::{Io, Phase};
-use crate::metadata::delegations::{Retention, blank_for_test};
+use crate::metadata::delegations::Retention;
 
 /// Writes at offset 0.
 fn put(world: &mut World, ino: InodeId, bytes: impl AsRef<[u8]>) {

@@ -43,6 +43,7 @@ mod refusals;
 mod writeback;
 mod zones;
 
+pub(crate) use fake_file::blank_for_test;
 use fake_file::{File, attributes};
 
 #[derive(Default)]

@@ -189,7 +189,7 @@ impl ExtentMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::delegations::blank_for_test;
+    use crate::tests::blank_for_test;
 
     /// The leader suggests no compaction while a fork shares the file, but does after a write.
     #[test]

@@ -526,7 +526,7 @@ fn contents(parts: &[Part]) -> Vec<(usize, Bytes)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metadata::delegations::blank_for_test;
+    use crate::tests::blank_for_test;
     use dfs_proto::types::{Attributes, SessionId, UploadId};
     use dfs_proto::wire::namespace::Query;
 

@@ -664,7 +664,7 @@ mod tests {
     use super::*;
     use crate::calls::write::patches::plan;
     use crate::config::Config;
-    use crate::metadata::delegations::blank_for_test;
+    use crate::tests::blank_for_test;
     use dfs_proto::types::{NodeId, SessionId};
     use dfs_proto::wire::namespace::ChunkClaim;
 

@@ -209,8 +209,7 @@ fn slot_is_filled_once_per_commit() {
 #[test]
 fn attributes_reflect_dirty_data() {
     let mut dirty_files = files();
-    let mut attributes =
-        Attributes { size: 3, mode: 0o6755, ..crate::metadata::delegations::blank_for_test(INO) };
+    let mut attributes = Attributes { size: 3, mode: 0o6755, ..crate::tests::blank_for_test(INO) };
     dirty_files.overlay(&mut attributes);
     assert_eq!(attributes.size, 3);
     let written = Timestamp { seconds: 7, nanos: 0 };
