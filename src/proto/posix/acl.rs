@@ -198,18 +198,6 @@ fn parse_entry(bytes: &[u8; ENTRY_BYTES]) -> Option<Entry> {
     })
 }
 
-/// Encodes `(tag, permissions, id)` entries without validating them.
-#[cfg(test)]
-fn bytes_for_test(entries: &[(u16, u16, u32)]) -> Vec<u8> {
-    let mut bytes = VERSION.to_le_bytes().to_vec();
-    for (tag, permissions, id) in entries {
-        bytes.extend_from_slice(&tag.to_le_bytes());
-        bytes.extend_from_slice(&permissions.to_le_bytes());
-        bytes.extend_from_slice(&id.to_le_bytes());
-    }
-    bytes
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -220,6 +208,17 @@ mod tests {
     const GROUP: u16 = 8;
     const MASK: u16 = 16;
     const OTHER: u16 = 32;
+
+    /// Encodes `(tag, permissions, id)` entries without validating them.
+    fn bytes_for_test(entries: &[(u16, u16, u32)]) -> Vec<u8> {
+        let mut bytes = VERSION.to_le_bytes().to_vec();
+        for (tag, permissions, id) in entries {
+            bytes.extend_from_slice(&tag.to_le_bytes());
+            bytes.extend_from_slice(&permissions.to_le_bytes());
+            bytes.extend_from_slice(&id.to_le_bytes());
+        }
+        bytes
+    }
 
     fn parse(entries: &[(u16, u16)]) -> Result<Option<Acl>, Status> {
         let id = |tag| if tag == USER || tag == GROUP { 1000 } else { UNDEFINED_ID };

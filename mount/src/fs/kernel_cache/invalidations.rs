@@ -275,11 +275,6 @@ impl Invalidations {
         self.outputs.pop_front()
     }
 
-    #[cfg(test)]
-    fn in_flight(&self) -> usize {
-        self.by_id.len()
-    }
-
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
         assert_eq!(self.invalidations.len(), self.by_id.len(), "each invalidation has one ID");
@@ -408,7 +403,7 @@ mod tests {
         table.on_invalidated(blocked[0].0);
         assert!(completed(&mut table).is_empty());
         table.on_invalidated(id);
-        assert_eq!((completed(&mut table), table.in_flight()), (vec![7], 0));
+        assert_eq!((completed(&mut table), table.by_id.len()), (vec![7], 0));
     }
 
     #[test]
@@ -453,7 +448,7 @@ mod tests {
         );
         let second = take_sent(&mut table);
         table.on_invalidated(second[0].0);
-        assert_eq!((completed(&mut table), table.in_flight()), (vec![7], 0));
+        assert_eq!((completed(&mut table), table.by_id.len()), (vec![7], 0));
     }
 
     #[test]
@@ -469,7 +464,7 @@ mod tests {
         table.on_unknown_inode(at, first[0].0);
         table.retry(table.next_deadline(), |_| false);
         assert_eq!(
-            (completed(&mut table), table.in_flight()),
+            (completed(&mut table), table.by_id.len()),
             (vec![7], 0),
             "the recall completes once the kernel has evicted the inode"
         );
@@ -481,7 +476,7 @@ mod tests {
         table.begin_recall(Time(1), RecallId(7), vec![INO], RecallConditions::default());
         let (id, _) = take_sent(&mut table)[0];
         table.on_unknown_inode(Time(1), id);
-        while table.in_flight() > 0 {
+        while !table.by_id.is_empty() {
             let now = table.retries.first().unwrap().0;
             assert!(now <= Time(1) + RETRY_TIMEOUT);
             table.retry(now, |_| true);
