@@ -7,6 +7,7 @@ use bytes::Bytes;
 pub use crate::cluster::locality::{
     LOCALITY_SINCE, displaced_target, order_with_local, split_receipts,
 };
+pub use crate::counts::decrement;
 pub use crate::fsck::paths::temporary_files;
 pub use crate::id_map::{IdHasher, IdMap};
 pub use crate::machine::MachineKey;

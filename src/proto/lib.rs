@@ -11,6 +11,7 @@ mod compat;
 #[doc(hidden)]
 pub mod compression;
 pub mod countdown;
+mod counts;
 mod delegation_costs;
 pub mod fsck;
 pub mod health;

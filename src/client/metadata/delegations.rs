@@ -31,7 +31,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::internal::IdMap;
+use dfs_proto::internal::{IdMap, decrement};
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::time::Time;
@@ -406,11 +406,7 @@ impl DelegationTable {
     }
 
     pub(crate) fn end_return(&mut self, ino: InodeId) {
-        let count = self.returning.get_mut(&ino).expect("`begin_return` must precede `end_return`");
-        *count -= 1;
-        if *count == 0 {
-            self.returning.remove(&ino);
-        }
+        decrement(&mut self.returning, &ino, 1).expect("`begin_return` must precede `end_return`");
     }
 
     /// Removes all delegations except `keep`, and the metadata cached under them. Returns the

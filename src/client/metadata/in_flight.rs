@@ -124,11 +124,7 @@ pub(crate) fn unlinked_by(op: &Op, write_set: &WriteSet) -> (Vec<InodeId>, bool)
 }
 
 fn decrement<K: Ord + Clone>(counts: &mut BTreeMap<K, u32>, key: &K) {
-    let count = counts.get_mut(key).expect("`begin` must precede `end`");
-    *count -= 1;
-    if *count == 0 {
-        counts.remove(key);
-    }
+    dfs_proto::internal::decrement(counts, key, 1).expect("`begin` must precede `end`");
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use dfs_proto::internal::decrement;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
 
@@ -27,17 +28,9 @@ impl LockIndex {
     }
 
     pub fn subtract(&mut self, ino: InodeId, table: Option<&LockTable>) {
-        fn decrease<K: Ord>(counts: &mut BTreeMap<K, u64>, key: K, count: u32) {
-            if let Some(left) = counts.get_mut(&key) {
-                *left -= u64::from(count);
-                if *left == 0 {
-                    counts.remove(&key);
-                }
-            }
-        }
         for (session, count) in table.into_iter().flat_map(LockTable::sessions) {
-            decrease(&mut self.by_inode, (session, ino), count);
-            decrease(&mut self.by_session, session, count);
+            decrement(&mut self.by_inode, &(session, ino), count.into());
+            decrement(&mut self.by_session, &session, count.into());
         }
     }
 

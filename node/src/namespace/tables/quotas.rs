@@ -14,6 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::internal::decrement;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::quota::QuotaUsage;
 
@@ -217,12 +218,7 @@ impl Store {
     }
 
     pub(super) fn remove_quota_writer(&mut self, Writer { session, quota, .. }: Writer) {
-        if let Some(count) = self.quota_writers.get_mut(&(quota, session)) {
-            *count -= 1;
-            if *count == 0 {
-                self.quota_writers.remove(&(quota, session));
-            }
-        }
+        decrement(&mut self.quota_writers, &(quota, session), 1);
     }
 
     /// Marks a quota whose free space may have shrunk.

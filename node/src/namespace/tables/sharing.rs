@@ -28,6 +28,7 @@
 
 use std::borrow::Cow;
 
+use dfs_proto::internal::decrement;
 use dfs_proto::types::{ChunkHash, Cookie, InodeId};
 
 use super::inode::{Frozen, HardLinks, Inode, Sharing, is_frozen};
@@ -334,12 +335,7 @@ impl Store {
                 inode.set_linked_in(NOWHERE);
                 return;
             }
-            if let Some(count) = self.hard_links.get_mut(&(ino, directory)) {
-                *count -= 1;
-                if *count == 0 {
-                    self.hard_links.remove(&(ino, directory));
-                }
-            }
+            decrement(&mut self.hard_links, &(ino, directory), 1);
             let mut left = self.hard_links.range((ino, NOWHERE)..=(ino, SEVERAL));
             if let (Some((&(_, last), 1)), None) = (left.next(), left.next()) {
                 inode.set_linked_in(last);

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use dfs_proto::internal::decrement;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
@@ -213,12 +214,7 @@ impl Reads {
         {
             cost += read.read.cost();
             self.file_pages -= usize::from(read.read.is_file_page());
-            if let Some(link_reads) = self.by_link.get_mut(&read.reply_to.link) {
-                *link_reads -= 1;
-                if *link_reads == 0 {
-                    self.by_link.remove(&read.reply_to.link);
-                }
-            }
+            decrement(&mut self.by_link, &read.reply_to.link, 1);
             due.push(read);
         }
         if self.proven.is_empty() || self.rounds.len() >= limits::NODE_READS_MAX {

@@ -18,6 +18,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use dfs_proto::internal::decrement;
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -434,12 +435,7 @@ impl AdmissionQueue {
 
     pub fn take_blocked_read(&mut self, number: u64) -> Option<BlockedRead> {
         let read = self.blocked_reads.remove(&number)?;
-        if let Some(session_count) = self.reads_by_session.get_mut(&read.session) {
-            *session_count -= 1;
-            if *session_count == 0 {
-                self.reads_by_session.remove(&read.session);
-            }
-        }
+        decrement(&mut self.reads_by_session, &read.session, 1);
         Some(read)
     }
 

@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use dfs_proto::internal::decrement;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, Name, RequestNumber, SessionId};
@@ -364,11 +365,7 @@ impl Recalls {
 
     fn end_waits(&mut self, waiters: &BTreeSet<Waiter>) {
         for waiter in waiters {
-            let left = self.awaited.get_mut(waiter).expect("every waiter is counted in `awaited`");
-            *left -= 1;
-            if *left == 0 {
-                self.awaited.remove(waiter);
-            }
+            decrement(&mut self.awaited, waiter, 1).expect("every waiter is counted in `awaited`");
         }
     }
 
