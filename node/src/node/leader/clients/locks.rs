@@ -88,6 +88,18 @@ enum Decision {
 }
 
 impl Waiter {
+    fn new(now: Time, owner: LockOwner, lock: &SetLock, mode: LockMode) -> Self {
+        Waiter {
+            owner,
+            range: lock.range,
+            mode,
+            detects_deadlock: lock.wait == LockWait::UnlessDeadlock,
+            unblocked_since: None,
+            last_contact: now,
+            notified: None,
+        }
+    }
+
     /// Whether the two requests cannot both be granted.
     fn excludes(&self, other: &Waiter) -> bool {
         self.owner != other.owner
@@ -343,15 +355,8 @@ impl LockQueues {
     ) -> Decision {
         let existing =
             self.queues.get(&ino).into_iter().flatten().find(|waiter| waiter.is(owner, lock.range));
-        let waiter = Waiter {
-            owner,
-            range: lock.range,
-            mode,
-            detects_deadlock: lock.wait == LockWait::UnlessDeadlock,
-            unblocked_since: existing.and_then(|waiter| waiter.unblocked_since),
-            last_contact: now,
-            notified: None,
-        };
+        let unblocked_since = existing.and_then(|waiter| waiter.unblocked_since);
+        let waiter = Waiter { unblocked_since, ..Waiter::new(now, owner, lock, mode) };
         let is_blocked = namespace.lock_blockers(ino, owner, lock.range, mode).next().is_some();
         // Propose the request if nothing blocks it. Also propose a blocked `flock` conversion:
         // Linux releases the old lock before it waits for the new one, and the log has to record
@@ -383,16 +388,7 @@ impl LockQueues {
         } else if self.count < WAITERS_MAX
             && self.queues.get(&ino).is_none_or(|queue| queue.len() < QUEUE_MAX)
         {
-            let waiter = Waiter {
-                owner,
-                range: lock.range,
-                mode,
-                detects_deadlock: lock.wait == LockWait::UnlessDeadlock,
-                unblocked_since: None,
-                last_contact: now,
-                notified: None,
-            };
-            self.queues.entry(ino).or_default().push(waiter);
+            self.queues.entry(ino).or_default().push(Waiter::new(now, owner, lock, mode));
             self.by_owner.entry(owner).or_default().insert(ino);
             self.count += 1;
         }
