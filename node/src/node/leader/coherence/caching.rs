@@ -859,12 +859,8 @@ impl Caching {
             grants.extend(self.grant_with_attributes(io, namespace, session, directory, held));
         }
         let replied_ino = match replied {
-            OpReply::Entry { attributes, .. }
-            | OpReply::Attributes(attributes)
-            | OpReply::Written { attributes, .. }
-            | OpReply::AllocatedOrCopied { attributes, .. } => Some(attributes.ino),
-            OpReply::WriteRight { attributes, granted: true } => Some(attributes.ino),
-            _ => None,
+            OpReply::WriteRight { granted: false, .. } => None,
+            _ => replied.attributes().map(|attributes| attributes.ino),
         };
         let rights = match (op, replied) {
             (Op::Create { kind, .. }, OpReply::Entry { created: true, .. }) => {
