@@ -406,19 +406,13 @@ impl Slot {
     /// The number of chunk requests needed to read the slot sequentially.
     pub fn chunk_runs(&self) -> usize {
         let mut last = None;
-        let chunks = self.extents.iter().filter_map(|extent| match &extent.content {
-            Content::Chunk { hash, .. } => Some(hash),
-            _ => None,
-        });
-        chunks.filter(|hash| last.replace(*hash) != Some(*hash)).count()
+        self.chunks().filter(|hash| last.replace(*hash) != Some(*hash)).count()
     }
 
     /// Subtracts all references of the slot, before it is removed.
     pub fn unreference(&self, references: &mut References) {
-        for extent in &self.extents {
-            if let Content::Chunk { hash, .. } = extent.content {
-                *references.entry(hash).or_default() -= 1;
-            }
+        for hash in self.chunks() {
+            *references.entry(hash).or_default() -= 1;
         }
     }
 
