@@ -36,11 +36,6 @@ impl Requests {
     pub(crate) fn calls_in_doubt(&self) -> Vec<CallId> {
         let operations = self.pending.values().filter(|pending| pending.number.is_some());
         let unanswered = operations.filter(|pending| pending.uncertain || pending.sent.is_some());
-        let calls = unanswered.flat_map(|pending| match &pending.purpose {
-            RequestPurpose::Call(id) => std::slice::from_ref(id),
-            RequestPurpose::Writes(ids) => ids,
-            _ => &[],
-        });
-        calls.copied().collect()
+        unanswered.flat_map(|pending| pending.purpose.calls()).copied().collect()
     }
 }
