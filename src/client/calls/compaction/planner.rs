@@ -338,13 +338,9 @@ impl CompactionPlanner {
         }
     }
 
-    /// Called when the cluster refuses inline data for lack of space.
-    pub(crate) fn on_inline_full(&mut self, now: Time) {
-        self.pause_inlining(now);
-    }
-
     /// Temporarily limits inline writes to `INLINE_KEPT_BYTES_MAX`, the size up to which data may
-    /// stay inline without a later compaction.
+    /// stay inline without a later compaction. Called, for example, when the cluster refuses inline
+    /// data for lack of space.
     pub(crate) fn pause_inlining(&mut self, now: Time) {
         self.inline_paused_until = self.inline_paused_until.max(now + INLINE_FULL_PAUSE);
     }

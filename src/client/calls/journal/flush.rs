@@ -63,7 +63,7 @@ impl DataPath {
             Ok((last, Some(Status::NoSpace)))
                 if cluster.requests.journal.is_last_in_flight(last) =>
             {
-                self.planner.on_inline_full(now);
+                self.planner.pause_inlining(now);
                 Ok((last, None))
             }
             other => other,

@@ -561,7 +561,7 @@ impl Write {
                 WriteStep::Compact(self.slots_to_compact.pop())
             }
             Remedy::UseChunks => {
-                planner.on_inline_full(now);
+                planner.pause_inlining(now);
                 WriteStep::Store(inline_to_chunks(part, session))
             }
             Remedy::UseGrant => {
