@@ -5,7 +5,6 @@ use std::iter;
 use dfs_client::{Error, Quota, QuotaLimits};
 use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
-use dfs_proto::types::FileKind;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 use dfs_runtime::options::parse_size;
 use serde_json::{Value, json};
@@ -13,7 +12,7 @@ use serde_json::{Value, json};
 use crate::failure::Failure;
 use crate::names::shown;
 use crate::output::{self, format};
-use crate::store::{Store, TreePath, subtrees};
+use crate::store::{Store, TreePath, require_directory, subtrees};
 
 /// The quota that applies to a directory.
 #[derive(Default)]
@@ -108,10 +107,7 @@ fn used_bytes(quota: &Quota) -> u64 {
 
 /// Looks up the quota that applies to a directory.
 fn find_committed(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
-    let directory = store.find_source(path)?;
-    if directory.kind != FileKind::Directory {
-        return Err(Failure::status(path.display(), Status::NotDirectory));
-    }
+    let directory = require_directory(path, store.find_source(path)?)?;
     let quota = store.client().quota(&path.bytes());
     let quota = quota.map_err(|error| explain("show the quota of", path, error))?;
     let is_set_here = quota.is_some_and(|quota| quota.directory == directory.ino);

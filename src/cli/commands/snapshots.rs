@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::interrupt;
 use crate::names::printable;
 use crate::output::format;
-use crate::store::{Store, TreePath};
+use crate::store::{Store, TreePath, require_directory};
 use crate::tree::compare::{self, Pair, Side};
 use crate::tree::read;
 
@@ -41,10 +41,8 @@ pub struct Snapshot {
 
 /// Lists all snapshots, or only those in the subtree `below`.
 pub fn list(store: &Store, below: Option<&TreePath>) -> Result<Vec<Snapshot>, Failure> {
-    if let Some(path) = below
-        && store.find_source(path)?.kind != FileKind::Directory
-    {
-        return Err(Failure::status(path.display(), Status::NotDirectory));
+    if let Some(path) = below {
+        require_directory(path, store.find_source(path)?)?;
     }
     let client = store.client();
     let now = store.cluster_time();

@@ -8,8 +8,6 @@ use std::process;
 use std::rc::Rc;
 
 use clap::{Parser, Subcommand};
-use dfs_proto::status::Status;
-use dfs_proto::types::FileKind;
 use dfs_runtime::options::LogFormat;
 
 use crate::args::{self, ClusterCommand, Global, LocalCommand};
@@ -18,7 +16,7 @@ use crate::commands::{self, slips};
 use crate::failure::Failure;
 use crate::names::shown;
 use crate::output::print;
-use crate::store::{Store, TreePath};
+use crate::store::{Store, TreePath, require_directory};
 
 /// A parsed input line.
 #[derive(Debug, Parser)]
@@ -171,9 +169,7 @@ impl Session {
         let command = ClusterCommand::Locate { path };
         let operands = self.operands(&store, &command)?;
         let path = operands.resolve(&store, operands.list[0].text)?;
-        if store.find(&path)?.kind != FileKind::Directory {
-            return Err(Failure::status(path.display(), Status::NotDirectory));
-        }
+        require_directory(&path, store.find(&path)?)?;
         *self.directory.borrow_mut() = path.absolute();
         self.has_changed_directory.set(true);
         self.has_chosen_cluster.set(self.has_chosen_cluster.get() || is_absolute);

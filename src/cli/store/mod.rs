@@ -110,10 +110,7 @@ impl Store {
     /// be a directory.
     pub fn find(&self, path: &TreePath) -> Result<Attributes, Failure> {
         let found = self.lookup(path).map_err(|status| lookup_error(path, status))?;
-        if path.means_directory() && found.kind != FileKind::Directory {
-            return Err(Failure::status(path.display(), Status::NotDirectory));
-        }
-        Ok(found)
+        if path.means_directory() { require_directory(path, found) } else { Ok(found) }
     }
 
     /// Like [`Store::find`], for the source of a fork, snapshot or other subtree operation. If an
@@ -163,11 +160,7 @@ impl Store {
             )));
         };
         let parent = path.parent();
-        let attributes = self.find(&parent)?;
-        if attributes.kind != FileKind::Directory {
-            return Err(Failure::status(parent.display(), Status::NotDirectory));
-        }
-        Ok((attributes.ino, name))
+        Ok((require_directory(&parent, self.find(&parent)?)?.ino, name))
     }
 
     /// Returns all entries of a directory, in readdir order. Omits entries added during the call,
@@ -365,6 +358,14 @@ impl Store {
             }
         }
     }
+}
+
+/// Returns `found`, the attributes of `path`, if it is a directory.
+pub fn require_directory(path: &TreePath, found: Attributes) -> Result<Attributes, Failure> {
+    if found.kind != FileKind::Directory {
+        return Err(Failure::status(path.display(), Status::NotDirectory));
+    }
+    Ok(found)
 }
 
 fn lookup_error(path: &TreePath, status: Status) -> Failure {

@@ -11,7 +11,7 @@ use std::path::Path;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, FileKind, Name};
+use dfs_proto::types::{Attributes, Name};
 use dfs_proto::wire::namespace::NewKind;
 
 use super::accounts::Accounts;
@@ -23,7 +23,7 @@ use super::target::{Error, Missing, Place, Target};
 use crate::commands::copy::report::Report;
 use crate::failure::{Failure, short_list};
 use crate::interrupt::{self, Input};
-use crate::store::{Store, TreePath};
+use crate::store::{Store, TreePath, require_directory};
 use crate::tree::content::SMALL_FILE_BYTES_MAX;
 use crate::tree::metadata::EntryMetadata;
 
@@ -117,10 +117,7 @@ fn find_or_create(store: &Store, path: &TreePath) -> Result<Attributes, Failure>
         }
         found => found.map_err(|status| Failure::status(path.display(), status))?,
     };
-    if found.kind != FileKind::Directory {
-        return Err(Failure::status(path.display(), Status::NotDirectory));
-    }
-    Ok(found)
+    require_directory(path, found)
 }
 
 impl Unpacker<'_> {
