@@ -78,7 +78,7 @@ pub fn run(global: &Global, yes: bool) -> Result<String, Failure> {
     // the longest Raft log, recovering without it would lose log entries.
     let reports = survey(&global.nodes, secret.as_ref(), global.op_timeout.max(REQUEST_TIMEOUT));
     if reports.is_empty() {
-        let list = global.nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let list = store::list(&global.nodes);
         return Err(Failure::new(format!(
             "no node responds at {list}; specify surviving nodes with --nodes"
         )));

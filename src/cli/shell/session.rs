@@ -182,7 +182,7 @@ impl Session {
 fn local_command(global: &Global, adds_json: bool, words: &[String]) -> process::Command {
     let Global { named: _, nodes, json: _, op_timeout, log, log_format, log_file, .. } = global;
     let Global { secret_file, insecure, .. } = global;
-    let nodes = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let nodes = crate::store::list(nodes);
     let log_format = match log_format {
         LogFormat::Text => "text",
         LogFormat::Json => "json",

@@ -90,12 +90,10 @@ impl<'a> StagingDir<'a> {
         }
         let name = Name::new(format!("replicas-{}", replicas.chosen().unwrap_or(0)))?;
         let call = write::create(self.ino, name, NewKind::Directory, 0o700, (0, 0));
-        let Reply::Op(OpReply::Entry { attributes, .. }) = self.client.call(call)? else {
-            return Err(Status::Malformed);
-        };
-        write::set_replicas(self.client, attributes.ino, replicas)?;
-        self.by_replicas.insert(replicas, attributes.ino);
-        Ok(attributes.ino)
+        let ino = write::created(self.client.call(call))?;
+        write::set_replicas(self.client, ino, replicas)?;
+        self.by_replicas.insert(replicas, ino);
+        Ok(ino)
     }
 
     /// Removes the staging directory and its remaining contents.

@@ -7,7 +7,7 @@
 //! coordinator sends `Request::Keep`, which disables this teardown.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
@@ -40,6 +40,7 @@ use crate::failure::{Failure, error_text};
 use crate::host::identity;
 use crate::host::mount_requirements;
 use crate::host::mounts::is_mounted;
+use crate::output::print;
 
 /// How long a node may take to become a member.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,10 +84,7 @@ pub fn run(state_dir: &Path) -> Result<(), Failure> {
 
 fn send_reply(reply: &Reply) -> Result<(), Failure> {
     let line = serde_json::to_string(reply).map_err(|error| Failure::new(error.to_string()))?;
-    let mut out = io::stdout().lock();
-    writeln!(out, "{line}")
-        .and_then(|()| out.flush())
-        .map_err(|error| Failure::local("standard output", &error))
+    print((line + "\n").as_bytes())
 }
 
 /// A reader that reports EOF after `idle_timeout` without data.
@@ -376,7 +374,7 @@ impl Helper {
         log: Option<PathBuf>,
     ) -> Result<Vec<String>, String> {
         let record = self.state_dir.record().ok_or("the job's state directory is missing")?;
-        let list = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        let list = crate::store::list(nodes);
         let mut command = Command::new(program("dfs-mount"));
         command.arg("--secret-file").arg(self.state_dir.secret());
         if let Some(log) = log {
@@ -516,6 +514,8 @@ fn remove_directories(made: &[PathBuf]) {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use super::*;
 
     #[test]

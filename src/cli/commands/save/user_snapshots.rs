@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 
+use dfs_client::internal::attributes;
 use dfs_client::{Call, Client, ReadDir};
 use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrName;
@@ -98,10 +99,7 @@ fn list_directory(
 
 /// A mount marks a `.snap` with these if it must restrict its use.
 fn trusted_xattrs(client: &Client, ino: InodeId) -> Result<Vec<Xattr>, Status> {
-    let QueryReply::Attributes(found) = client.query(Query::Attributes { ino })? else {
-        return Err(Status::Malformed);
-    };
-    let xattrs = read::details_of(client, found)?.xattrs;
+    let xattrs = read::details_of(client, attributes(client, ino)?)?.xattrs;
     let trusted = xattrs.iter().filter(|(name, _)| name.starts_with(b"trusted."));
     Ok(trusted.map(|(name, value)| Xattr::new(name, value)).collect())
 }
