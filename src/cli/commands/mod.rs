@@ -132,23 +132,17 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
     ));
     match command {
         ClusterCommand::Put { src, path, options, .. } if options.recursive => {
-            let report = copy::put::run(store, src, &resolve(path)?, options)?;
-            print_either(json, || report.json(), || report.text())?;
-            report.verdict()
+            copy::put::run(store, src, &resolve(path)?, options)?.print(json)
         }
         ClusterCommand::Put { src, path, options, .. } if options.tar => {
             let [archive] = &src[..] else {
                 return Err(Failure::Usage("--tar takes one archive and one PATH".to_string()));
             };
-            let report = copy::archive::unpack::run(store, archive, &resolve(path)?)?;
-            print_either(json, || report.json(), || report.text())?;
-            report.verdict()
+            copy::archive::unpack::run(store, archive, &resolve(path)?)?.print(json)
         }
         ClusterCommand::Put { src, path, .. } => put::run(store, src, &resolve(path)?),
         ClusterCommand::Get { path, dst, options, .. } if options.recursive => {
-            let report = copy::get::run(store, &resolve(path)?, dst, options)?;
-            print_either(json, || report.json(), || report.text())?;
-            report.verdict()
+            copy::get::run(store, &resolve(path)?, dst, options)?.print(json)
         }
         ClusterCommand::Get { path, dst, options, sparse, no_sparse } if options.tar => {
             let holes = match (sparse, no_sparse) {

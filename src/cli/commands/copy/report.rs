@@ -10,6 +10,7 @@ use super::plan::Action;
 use crate::failure::{Failure, error_text, short_list};
 use crate::names::shown;
 use crate::output::format::files_text;
+use crate::output::print_either;
 use crate::tree::metadata::EntryMetadata;
 
 #[derive(Default)]
@@ -152,6 +153,12 @@ impl Report {
             all["plan"] = plan.collect();
         }
         all
+    }
+
+    /// Prints the report, and fails if any entry was not copied.
+    pub fn print(&self, json: bool) -> Result<(), Failure> {
+        print_either(json, || self.json(), || self.text())?;
+        self.verdict()
     }
 
     /// Returns an error if any entry could not be copied.
