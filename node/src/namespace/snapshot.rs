@@ -139,14 +139,6 @@ impl Namespace {
         self.store.captured_bytes()
     }
 
-    /// Sets `count` extended attributes of 64 KiB, on inodes that need not exist.
-    #[cfg(test)]
-    pub(crate) fn put_xattrs_for_test(&mut self, count: u64, byte: u8) {
-        for ino in (0..count).map(InodeId) {
-            self.store.put_xattr(ino, b"user.test", Some(&[byte; 64 << 10]));
-        }
-    }
-
     /// Ends the snapshot, and frees the old records that were kept for it.
     pub fn end_snapshot(&mut self) {
         self.store.end_capture();

@@ -418,12 +418,6 @@ impl Namespace {
         Digest::new(DigestKind::State).bytes(&header).word(self.store.hash()).end()
     }
 
-    /// The state hash of the tables alone, without the map and the index of the last entry.
-    #[cfg(test)]
-    pub(super) fn tables_hash(&self) -> u64 {
-        self.store.hash()
-    }
-
     /// The part of an inode that only regular files have. Errors: `Stale`, `IsDirectory`, and
     /// `InvalidArgument` for other kinds of inodes.
     pub(super) fn file(&self, ino: InodeId) -> Result<File, Status> {

@@ -181,12 +181,6 @@ impl Store {
             .chain(self.revocations.iter().map(revocation_row))
     }
 
-    /// Corrupts the usage totals, to test that fsck notices.
-    #[cfg(test)]
-    pub fn skew_for_test(&mut self) {
-        self.usage.charged_bytes += 1;
-    }
-
     /// Asserts that the usage, hash and indexes agree with the records.
     pub fn check_invariants(&self) {
         let mut usage = Usage::default();
@@ -308,6 +302,13 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    impl Store {
+        /// Corrupts the usage totals, to test that fsck notices.
+        pub fn skew_for_test(&mut self) {
+            self.usage.charged_bytes += 1;
+        }
+    }
 
     #[test]
     fn capture_drops_transient_records() {

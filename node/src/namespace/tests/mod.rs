@@ -56,6 +56,20 @@ fn with_small_budget(namespace: Namespace) -> Namespace {
     Namespace { budget_divisor: 40, ..namespace }
 }
 
+impl Namespace {
+    /// Sets `count` extended attributes of 64 KiB, on inodes that need not exist.
+    pub(crate) fn put_xattrs_for_test(&mut self, count: u64, byte: u8) {
+        for ino in (0..count).map(InodeId) {
+            self.store.put_xattr(ino, b"user.test", Some(&[byte; 64 << 10]));
+        }
+    }
+
+    /// The state hash of the tables alone, without the map and the index of the last entry.
+    fn tables_hash(&self) -> u64 {
+        self.store.hash()
+    }
+}
+
 /// A namespace with two storage nodes and a session, and the log that produced it.
 pub(crate) struct World {
     pub namespace: Namespace,

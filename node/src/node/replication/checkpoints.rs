@@ -36,11 +36,6 @@ impl Checkpoints {
         self.checkpoints.contains(&other)
     }
 
-    #[cfg(test)]
-    pub fn with(checkpoint: Checkpoint) -> Checkpoints {
-        Checkpoints { checkpoints: [checkpoint].into(), ..Checkpoints::default() }
-    }
-
     /// The newest checkpoint.
     pub fn last(&self) -> Checkpoint {
         self.checkpoints.back().copied().unwrap_or_default()
@@ -58,5 +53,16 @@ impl Checkpoints {
     pub fn clear(&mut self) {
         self.checkpoints.clear();
         self.unskipped_since = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Checkpoints {
+        pub fn with(checkpoint: Checkpoint) -> Checkpoints {
+            Checkpoints { checkpoints: [checkpoint].into(), ..Checkpoints::default() }
+        }
     }
 }

@@ -43,12 +43,6 @@ impl PendingReclaims {
         }
     }
 
-    /// Waits for `sessions`, with no exempt inodes.
-    #[cfg(test)]
-    pub fn of(sessions: impl IntoIterator<Item = SessionId>) -> Self {
-        PendingReclaims { sessions: sessions.into_iter().collect(), ..PendingReclaims::default() }
-    }
-
     pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.sessions.iter().copied()
     }
@@ -89,6 +83,16 @@ mod tests {
 
     use super::*;
     use crate::namespace::{Command, LogEntry, SpaceLimits};
+
+    impl PendingReclaims {
+        /// Waits for `sessions`, with no exempt inodes.
+        pub fn of(sessions: impl IntoIterator<Item = SessionId>) -> Self {
+            PendingReclaims {
+                sessions: sessions.into_iter().collect(),
+                ..PendingReclaims::default()
+            }
+        }
+    }
 
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);
