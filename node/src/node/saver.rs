@@ -18,6 +18,7 @@ const INSPECT_INTERVAL: Duration = Duration::from_secs(60);
 const OVERDUE_MARGIN: Duration = Duration::from_secs(60);
 
 /// Schedules the tasks of one saver.
+#[derive(Default)]
 pub struct Saver {
     /// The time between two saves.
     every: Duration,
@@ -44,21 +45,7 @@ pub struct Saver {
 impl Saver {
     pub(crate) fn new(directory: String, every: Duration, is_listed: bool) -> Self {
         let report = SaverReport { directory, is_listed, ..SaverReport::default() };
-        Saver {
-            every,
-            report,
-            report_at: Time(0),
-            order: None,
-            running: None,
-            tried: None,
-            was_current: false,
-            retry_at: Time(0),
-            save_at: Time(0),
-            inspect_at: Time(0),
-            scrub_at: Time(0),
-            unhealed_since: None,
-            has_met_old_leader: false,
-        }
+        Saver { every, report, ..Saver::default() }
     }
 
     pub(crate) fn next_deadline(&self) -> Time {

@@ -32,7 +32,7 @@ pub(super) struct Wait {
     pub until: Time,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Leases {
     /// Every lease counts as renewed at this time, either after a pause or by an earlier leader.
     all_renewed: Time,
@@ -51,14 +51,7 @@ impl Leases {
     /// `others_led_until` is the latest time at which an earlier leader may have renewed a lease.
     pub fn new(now: Time, others_led_until: Time) -> Self {
         let all_renewed = others_led_until.max(now + GRACE_PERIOD_MIN - LEASE_EXPIRES_AFTER);
-        Leases {
-            all_renewed,
-            renewed: BTreeMap::new(),
-            ending: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            canceled: BTreeSet::new(),
-            waits: BTreeMap::new(),
-        }
+        Leases { all_renewed, ..Leases::default() }
     }
 
     /// Whether all leases granted by earlier leaders have expired.

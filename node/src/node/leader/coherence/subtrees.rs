@@ -99,15 +99,16 @@ pub struct SubtreeOp {
     pub frees_quota: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Guard {
+    #[default]
     None,
     LargeDirectories,
     Subtree,
 }
 
 /// The progress of a subtree operation that is waiting or in the log.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Pending {
     directory: InodeId,
     is_fork: bool,
@@ -166,18 +167,7 @@ impl Pending {
             is_usage_sum: subtree.is_usage_sum,
             frees_quota: subtree.frees_quota,
             unchecked: namespace.writing_sessions(),
-            recalled: BTreeSet::new(),
-            silent: BTreeSet::new(),
-            fenced_at: None,
-            fences: 0,
-            needs_rescan: false,
-            image: None,
-            is_disturbed: false,
-            guard: Guard::None,
-            rounds: 0,
-            round_entries: 0,
-            in_log: 0,
-            full_rounds: 0,
+            ..Pending::default()
         }
     }
 
