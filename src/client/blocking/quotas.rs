@@ -5,8 +5,9 @@ use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 use dfs_proto::wire::quota::{Quota, QuotaLimits, SetQuota};
 
+use super::Client;
 use super::error::{Error, context};
-use super::{Client, effective_ids};
+use super::subtrees::required_owner;
 use crate::interface::Call;
 
 impl Client {
@@ -25,8 +26,7 @@ impl Client {
     pub fn set_quota(&self, path: &[u8], limits: Option<QuotaLimits>) -> Result<(), Error> {
         let context = context("quota", path);
         let ino = self.find(path).map_err(&context)?.ino;
-        let user = Some(effective_ids().0).filter(|user| *user != 0);
-        let set = SetQuota { ino, limits, user };
+        let set = SetQuota { ino, limits, user: required_owner() };
         self.call(Call::Op(Op::SetQuota(Needs(set)))).map(drop).map_err(&context)
     }
 }

@@ -112,10 +112,7 @@ impl Client {
 
     fn fork_at(&self, source: InodeId, parent: InodeId, name: Name) -> Result<Attributes, Status> {
         let fork = Fork::new(source, (parent, name), required_owner());
-        match self.run_op(Op::Fork(Needs(fork)))? {
-            OpReply::Entry { attributes, .. } => Ok(attributes),
-            _ => Err(Status::Malformed),
-        }
+        self.create_inode(Op::Fork(Needs(fork)))
     }
 
     fn run_op(&self, op: Op) -> Result<OpReply, Status> {
