@@ -380,15 +380,3 @@ impl<'a> TreeBuilder<'a> {
         Ok(())
     }
 }
-
-/// Sets mode, owner, mtime and extended attributes. This must follow the writes, which would update
-/// the mtime and clear file capabilities.
-///
-/// Each item is an inode, its path, its metadata and its current size. A file that should be longer
-/// is extended with a hole.
-pub fn set_metadata<'t>(
-    client: &Client,
-    inodes: impl Iterator<Item = (InodeId, &'t str, &'t EntryMetadata, u64)>,
-) -> Result<(), Failure> {
-    TreeBuilder::new(client).set_metadata(inodes)
-}

@@ -28,7 +28,7 @@ use super::schedule::Step;
 use crate::failure::Failure;
 use crate::output::progress::Progress;
 use crate::pipelined::{CtrlC, pipelined};
-use crate::tree::builder::{self, LinkId, NewEntry, PendingMetadata, TreeBuilder, cannot_create};
+use crate::tree::builder::{LinkId, NewEntry, PendingMetadata, TreeBuilder, cannot_create};
 use crate::tree::metadata::EntryMetadata;
 use crate::tree::{read, staging, write};
 
@@ -512,7 +512,7 @@ pub fn set_replicas(
 pub fn set_metadata(client: &Client, ino: InodeId, entry: &Entry) -> Result<(), Failure> {
     let display_path = entry.display();
     let metadata = entry_metadata(entry).map_err(|reason| malformed(&display_path, &reason))?;
-    builder::set_metadata(client, [(ino, &display_path[..], &metadata, 0)].into_iter())
+    TreeBuilder::new(client).set_metadata([(ino, &display_path[..], &metadata, 0)].into_iter())
 }
 
 fn entry_metadata(entry: &Entry) -> Result<EntryMetadata, String> {

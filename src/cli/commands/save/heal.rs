@@ -6,14 +6,14 @@
 use std::path::Path;
 
 use bytes::Bytes;
+use dfs_client::Client;
 use dfs_client::internal::DataCall;
-use dfs_client::{Client, Reply};
 use dfs_proto::limits::CHUNK_BYTES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Name, Replicas};
 use dfs_proto::wire::fsck::{Check, Checked, Position};
 use dfs_proto::wire::internal::saves::HEALING_DIRECTORY;
-use dfs_proto::wire::namespace::{NewKind, OpReply, Patch, Source, WriteAt};
+use dfs_proto::wire::namespace::{NewKind, Patch, Source, WriteAt};
 
 use super::format::ObjectName;
 use super::packs::Packs;
@@ -72,18 +72,12 @@ fn upload(client: &Client, chunks: impl Iterator<Item = Bytes>) -> Result<(), St
     // A chunk keeps the highest replica count of any file that has referred to it.
     let written = staging.directory_for(Replicas::parse(b"1")?).and_then(|parent| {
         let create = write::create(parent, Name::new("chunks")?, NewKind::File, 0o600, (0, 0));
-        let Reply::Op(OpReply::Entry { attributes, .. }) = client.call(create)? else {
-            return Err(Status::Malformed);
-        };
+        let ino = write::created(client.call(create))?;
         let writes = chunks.zip((0..SCRATCH_SLOTS).cycle()).map(|(bytes, slot)| {
             let at = WriteAt::Offset(slot * CHUNK_BYTES_MAX as u64);
             let source = Source::Chunk { hash: ChunkHash::of(&bytes), offset: 0 };
             let patches = vec![Patch { at, length: bytes.len() as u64, source }];
-            (
-                (),
-                bytes.len(),
-                DataCall::WriteExtents { ino: attributes.ino, patches, chunk: Some(bytes) },
-            )
+            ((), bytes.len(), DataCall::WriteExtents { ino, patches, chunk: Some(bytes) })
         });
         pipelined(client, CtrlC::Cancels, writes).try_for_each(|((), reply)| reply.map(drop))
     });
