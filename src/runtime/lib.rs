@@ -38,6 +38,7 @@ pub mod internal {
     pub use crate::discovery::running::may_be_running;
     pub use crate::job_secret::{inherited_job, is_among, job_variables, secret_for};
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
+    pub use crate::net::connect::is_refusal;
     pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;
     pub use crate::net::liveness::{Liveness, TcpState, Verdict};

@@ -17,7 +17,9 @@ use dfs_proto::limits::PROTOCOL_VERSION;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
 use dfs_proto::wire::message::{MemberReport, StatusReport};
-use dfs_runtime::internal::{drops_large_packets, loopback_warning, resolve_name, version_text};
+use dfs_runtime::internal::{
+    drops_large_packets, is_refusal, loopback_warning, resolve_name, version_text,
+};
 use dfs_runtime::text::read_lossy;
 use dfs_runtime::{clock, options};
 use nix::sys::resource::{Resource, getrlimit};
@@ -330,13 +332,7 @@ fn check_node(address: &Address, response: io::Result<Option<u16>>) -> Finding {
             ),
             show_listener(address),
         ),
-        // `NotFound`: a Unix socket does not exist until a node listens on it.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound
-            ) =>
-        {
+        Err(error) if is_refusal(&error) => {
             if is_free(address) {
                 return Finding::Passed(format!(
                     "no node is running at {address}; the address is free"

@@ -18,6 +18,7 @@ use mio::net::UnixStream;
 use super::cluster_record::NODE_START_TIMEOUT;
 use crate::entropy;
 use crate::net::Net;
+use crate::net::connect::is_refusal;
 use crate::options::error_text;
 use crate::secret::SecretFile;
 use crate::timeout::Timeout;
@@ -258,11 +259,6 @@ pub(super) fn client_hello() -> io::Result<Hello> {
 
 fn refuses(address: &Address) -> bool {
     connect(address, CONNECT_TIMEOUT).is_err_and(|error| is_refusal(&error))
-}
-
-fn is_refusal(error: &io::Error) -> bool {
-    // `NotFound` counts as a refusal, because a Unix socket does not exist until the node binds it.
-    matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
 }
 
 fn connect(address: &Address, time: Duration) -> io::Result<()> {

@@ -26,8 +26,13 @@ const SHORTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns [`NO_LISTENER`] if a connect error shows that nothing is listening at the address.
 fn refusal_marker(error: &io::Error) -> Option<NodeId> {
+    is_refusal(error).then_some(NO_LISTENER)
+}
+
+/// Whether a connect error shows that nothing is listening at the address. That includes
+/// `NotFound`, because a Unix socket does not exist until the node binds it.
+pub fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
-        .then_some(NO_LISTENER)
 }
 
 fn is_shortage(error: &io::Error) -> bool {

@@ -16,7 +16,7 @@
 //!   clients' send queues together exceed 256 MiB.
 //! - At the connection limit, the longest-idle connections are closed.
 
-mod connect;
+pub(crate) mod connect;
 mod connection;
 mod counters;
 mod encryption;
