@@ -36,6 +36,7 @@ pub mod internal {
     };
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
+    pub use crate::http::status::state_text;
     pub use crate::job_secret::{inherited_job, is_among, job_variables, secret_for};
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
     pub use crate::net::connect::is_refusal;

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use dfs_proto::cluster::map::MemberState;
 use dfs_proto::health::{self, Code, Problem, Severity};
 use dfs_proto::types::Timestamp;
 use dfs_proto::wire::internal::saves::SavesReport;
 use dfs_proto::wire::message::{MemberReport, RepairReport, StatusReport};
+use dfs_runtime::internal::state_text;
 use serde_json::{Value, json};
 
 use crate::args::Global;
@@ -91,14 +91,6 @@ fn screen(text: &str) -> String {
     let lines = text.lines().map(printable);
     let lines: String = lines.map(|line| format!("{line}\x1b[K\n")).collect();
     format!("\x1b[H{lines}\x1b[J")
-}
-
-fn state_text(state: MemberState) -> &'static str {
-    match state {
-        MemberState::Live => "live",
-        MemberState::Leaving => "leaving",
-        MemberState::Dead => "dead",
-    }
 }
 
 fn status_text(

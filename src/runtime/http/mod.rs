@@ -3,7 +3,7 @@
 
 mod exposition;
 pub mod server;
-mod status;
+pub(crate) mod status;
 
 use std::borrow::Cow;
 use std::sync::LazyLock;

@@ -63,6 +63,15 @@ pub fn json(cluster: &ClusterActivity) -> Value {
     })
 }
 
+/// The name of a member's state, on the status page and in `dfs status`.
+pub fn state_text(state: MemberState) -> &'static str {
+    match state {
+        MemberState::Live => "live",
+        MemberState::Leaving => "leaving",
+        MemberState::Dead => "dead",
+    }
+}
+
 /// Returns the entry for one node. Without an activity report, its counters are 0.
 fn node(report: &MemberReport, activity: Option<&NodeActivity>) -> Value {
     let no_activity = NodeActivity::default();
@@ -72,11 +81,7 @@ fn node(report: &MemberReport, activity: Option<&NodeActivity>) -> Value {
     for (_, tally) in operations.filter(|(operation, _)| operation.is_application_traffic()) {
         latency_total.merge(&tally.latency);
     }
-    let state = match report.member.state {
-        MemberState::Live => "live",
-        MemberState::Leaving => "leaving",
-        MemberState::Dead => "dead",
-    };
+
     let client = |client: &dfs_proto::wire::activity::ClientActivity| {
         json!({
             "client": format!("{:08x}", client.client),
@@ -89,7 +94,7 @@ fn node(report: &MemberReport, activity: Option<&NodeActivity>) -> Value {
     json!({
         "id": report.member.id.to_string(),
         "address": report.member.address.to_string(),
-        "state": state,
+        "state": state_text(report.member.state),
         "leader": report.leader,
         "memory": report.member.memory,
         "stored": report.stored,
