@@ -469,9 +469,14 @@ impl Client {
             return Ok(Bytes::new());
         }
         let name = XattrName::new(ACCESS_ACL)?;
-        // A missing ACL was just removed, so the mode in `file` may be outdated too. `Stale` makes
-        // the caller repeat the lookup.
-        queries::xattr(self, file.ino, name)?.ok_or(Status::Stale)
+        match self.query(Query::Xattr { ino: file.ino, name }) {
+            Ok(QueryReply::Xattr(acl)) => Ok(acl),
+            Ok(_) => Err(Status::Malformed),
+            // The ACL was just removed, so the mode in `file` may be outdated too. `Stale` makes
+            // the caller repeat the lookup.
+            Err(Status::NoData) => Err(Status::Stale),
+            Err(status) => Err(status),
+        }
     }
 
     /// Writes a stream to the file from offset 0, with pipelined writes. Returns its length.
