@@ -2,6 +2,7 @@
 //! cluster discovery and command-line options.
 #![deny(unsafe_code)]
 
+mod cgroup;
 pub mod clock;
 mod compat;
 pub mod config_file;
@@ -27,6 +28,7 @@ mod version;
 /// Shared between the dfs programs. Not offered to users: it may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::cgroup::has_cpu_quota;
     pub use crate::discovery::fuse_server::{resolve_parent, serves};
     pub use crate::discovery::host_name::{loopback_warning, resolve_name};
     pub use crate::discovery::large_packets::drops_large_packets;

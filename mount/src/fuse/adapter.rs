@@ -28,7 +28,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -49,6 +49,7 @@ use crate::fuse::convert::{
 use crate::fuse::handshake::Negotiated;
 use crate::fuse::lock_request;
 use crate::fuse::notifier::Features;
+use crate::fuse::polling::Poller;
 use crate::fuse::queue_watch::QueueWatch;
 use crate::fuse::read_turns::ReadTurns;
 use crate::fuse::replies::PendingReply;
@@ -75,6 +76,8 @@ pub struct FuseHandler {
     pub(crate) negotiated: Option<Negotiated>,
     /// Set by `Session`.
     pub(crate) turns: Option<Arc<ReadTurns>>,
+    /// Set by `Session`, unless polling is off.
+    pub(super) poller: Option<Mutex<Poller>>,
     queue: Arc<QueueWatch>,
     /// Started by the first lock request that needs it. `None` if that failed.
     prober: OnceLock<Option<Prober>>,
@@ -92,6 +95,7 @@ impl FuseHandler {
             ignores_acls: false,
             negotiated: None,
             turns: None,
+            poller: None,
             queue: Arc::default(),
             prober: OnceLock::new(),
             features: Arc::default(),
@@ -113,6 +117,7 @@ impl FuseHandler {
         };
         self.submit_with_permit(permit, req, request, pending);
         self.turns.iter().for_each(ReadTurns::keep);
+        self.poll();
     }
 
     fn submit_open(&self, req: &Request, flags: i32, request: FsRequest, pending: PendingReply) {
@@ -120,6 +125,17 @@ impl FuseHandler {
         permit.is_noatime = flags & libc::O_NOATIME != 0;
         self.submit_with_permit(permit, req, request, pending);
         self.turns.iter().for_each(ReadTurns::keep);
+        self.poll();
+    }
+
+    /// Called before the thread reads the next request. While an earlier one waits for the cluster,
+    /// other threads need the CPUs, and its program sends no further one.
+    fn poll(&self) {
+        if let Some(poller) = &self.poller
+            && self.limit.is_unused()
+        {
+            poller.lock().unwrap_or_else(PoisonError::into_inner).poll();
+        }
     }
 
     fn submit_with_permit(
@@ -233,6 +249,7 @@ impl Filesystem for FuseHandler {
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
         if nlookup > 0 {
             let _ = self.server.send_blocking(Input::Forget(inode(ino), nlookup));
+            self.poll();
         } else {
             // From `Session::start`.
             self.queue.on_received();
@@ -489,6 +506,7 @@ impl Filesystem for FuseHandler {
             Some(turns) if data.len() >= Job::BYTES_MIN && may_be_overtaken => turns.pass(submit),
             _ => submit(),
         }
+        self.poll();
     }
 
     fn release(

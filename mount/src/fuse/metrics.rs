@@ -1,6 +1,7 @@
 //! Renders a mount's metrics in the Prometheus text format.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use dfs_client::driver;
 use dfs_proto::activity::Tally;
@@ -8,6 +9,7 @@ use dfs_proto::status::Status;
 use dfs_runtime::http::Exposition;
 
 use crate::fs::Fs;
+use crate::fuse::polling;
 
 /// Renders the metrics. `tallies` covers completed kernel requests by operation, and `running` is
 /// the number in flight.
@@ -77,6 +79,10 @@ pub(super) fn driver_text(options: &driver::Options) -> String {
     exposition
         .gauge("dfs_mount_worker_threads", "Threads configured for hashing, encryption and copies.")
         .value(&[], options.threads as u64);
+    exposition
+        .counter("dfs_mount_polls_total", "Polls for the next FUSE request, by result.")
+        .value(&[("result", "hit")], polling::HITS.load(Ordering::Relaxed))
+        .value(&[("result", "miss")], polling::MISSES.load(Ordering::Relaxed));
     if let Some(lock_time) = &options.lock_time {
         exposition
             .counter("dfs_mount_lock_cpu_seconds_total", "CPU time under the file system's lock.")

@@ -28,6 +28,8 @@ pub(crate) mod node_ids;
 pub mod notifier;
 #[expect(unsafe_code, reason = "system calls")]
 pub(crate) mod own_mount;
+#[expect(unsafe_code, reason = "system calls")]
+mod polling;
 pub(crate) mod queue_watch;
 pub(crate) mod read_turns;
 pub(crate) mod remote;

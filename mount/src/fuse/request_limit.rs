@@ -19,6 +19,13 @@ pub struct RequestLimit {
     freed: Condvar,
 }
 
+impl RequestLimit {
+    /// Whether no request is in flight, other than exempt ones.
+    pub(super) fn is_unused(&self) -> bool {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner).requests == 0
+    }
+}
+
 #[derive(Debug, Default)]
 struct Used {
     requests: usize,

@@ -12,7 +12,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use super::descriptors;
 use super::handshake::REPLY_HEADER_BYTES;
 use super::node_ids::inode_of;
 use super::notifier::Features;
+use super::polling::Poller;
 use super::read_turns::ReadTurns;
 
 /// The size of `struct fuse_in_header`.
@@ -65,13 +66,19 @@ pub(crate) struct Session {
 
 impl Session {
     /// Answers `init`, and starts the threads in the paused state.
-    pub fn start(mut handler: FuseHandler, init: &[u8], threads: usize) -> io::Result<Session> {
+    pub fn start(
+        mut handler: FuseHandler,
+        init: &[u8],
+        threads: usize,
+        polls: bool,
+    ) -> io::Result<Session> {
         let (ours, theirs) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         let mut ours = File::from(ours);
         let descriptor = theirs.as_raw_fd();
         let turns = ReadTurns::new(threads);
         handler.turns = Some(turns.clone());
+        handler.poller = polls.then(|| Poller::new(descriptor)).flatten().map(Mutex::new);
         let features = handler.features.clone();
         let mut config = fuser::Config::default();
         config.n_threads = Some(threads);

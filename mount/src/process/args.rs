@@ -97,6 +97,10 @@ struct RawArgs {
     /// users who do not own the files or the root directory
     #[arg(long, overrides_with = "noacl")]
     noacl: bool,
+    /// Never use an idle CPU to poll for a program's next request. Polling speeds up programs that
+    /// make many small calls
+    #[arg(long, overrides_with = "nopoll")]
+    nopoll: bool,
     /// Take over the mount at MOUNTPOINT from a running or crashed process, keeping its open files
     /// and bind mounts. If nothing is mounted there, mount as usual
     #[arg(long, overrides_with = "replace", conflicts_with = "embedded")]
@@ -212,8 +216,16 @@ const LONG_OPTIONS: [&str; 13] = [
 ];
 
 /// Likewise, for those without a value.
-const SWITCHES: &[&str] =
-    &["durable", "insecure", "keep_submounts", "keep-submounts", "noacl", "nocache", "replace"];
+const SWITCHES: &[&str] = &[
+    "durable",
+    "insecure",
+    "keep_submounts",
+    "keep-submounts",
+    "noacl",
+    "nocache",
+    "nopoll",
+    "replace",
+];
 
 /// The parsed `-o` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -381,6 +393,7 @@ pub(crate) struct ExtraArgs {
     pub durable: bool,
     pub nocache: bool,
     pub noacl: bool,
+    pub nopoll: bool,
     pub read_ahead: Option<u64>,
     pub threads: usize,
     /// Also set by `--supervised`.
@@ -409,6 +422,7 @@ pub(crate) fn parse_extra(
         durable: raw.durable,
         nocache: raw.nocache,
         noacl: raw.noacl,
+        nopoll: raw.nopoll,
         read_ahead: raw.read_ahead,
         threads: raw.threads.map_or_else(default, Ok).or_else(usage_error)?,
         replace: raw.replace || raw.supervised.is_some(),

@@ -295,7 +295,8 @@ impl Attachment<'_> {
         let mut handler = FuseHandler::new(self.remote.server.clone(), has("idmap"));
         handler.ignores_acls = has("noacl");
         handler.negotiated = negotiated;
-        Session::start(handler, init, if self.extra.threads > 0 { read_turns::THREADS } else { 1 })
+        let threads = if self.extra.threads > 0 { read_turns::THREADS } else { 1 };
+        Session::start(handler, init, threads, !self.extra.nopoll)
     }
 
     fn start_notifier(&self, device: &File, session: &Session, number: &str) -> io::Result<()> {

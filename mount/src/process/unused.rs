@@ -8,12 +8,13 @@ use super::args::MountOptions;
 /// Options that a guard uses too.
 const PROCESS: [&str; 4] = ["log", "log_file", "log_format", "op_timeout"];
 /// Options that only the process that serves the mount uses.
-const SERVING: [&str; 8] = [
+const SERVING: [&str; 9] = [
     "cache",
     "http",
     "keep_submounts",
     "noacl",
     "nocache",
+    "nopoll",
     "read_ahead",
     "revoke_after",
     "threads",

@@ -40,38 +40,14 @@ fn cap_to_machine(option: &str, bytes: u64, machine: Option<u64>, percent: u64) 
 
 /// Memory available to this process: the smaller of physical memory and the cgroup limit.
 pub fn machine_memory() -> Option<u64> {
-    let read = |path: &Path| crate::text::read_lossy(path).ok();
-    let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
+    let machine = crate::text::read_lossy(Path::new("/proc/meminfo")).ok().and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?;
         Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? * 1024)
     });
     // dfs-node.service computes its own cgroup limit from this result, so the result must not
     // depend on that limit. The service sets this variable to skip its own cgroup.
     let skipped_levels = usize::from(std::env::var_os("DFS_IGNORE_UNIT_MEMORY_LIMIT").is_some());
-    machine.into_iter().chain(cgroup_limit(skipped_levels, read)).min()
-}
-
-/// Returns the lowest memory limit of this process's cgroup and its ancestors. Schedulers such as
-/// Slurm set the limit on the job and run its processes in unlimited child cgroups. The innermost
-/// `skipped_levels` cgroups are ignored.
-fn cgroup_limit(skipped_levels: usize, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let mut lowest = None;
-    for line in read(Path::new("/proc/self/cgroup"))?.lines() {
-        // Each line is `id:controllers:path`. In cgroup v2 the controller list is empty.
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(cgroup)) = (fields.next(), fields.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => continue,
-        };
-        for group in Path::new(cgroup.trim_start_matches('/')).ancestors().skip(skipped_levels) {
-            let limit = read(&Path::new(root).join(group).join(file));
-            let limit = limit.and_then(|text| text.trim().parse::<u64>().ok());
-            lowest = limit.into_iter().chain(lowest).min();
-        }
-    }
-    lowest
+    machine.into_iter().chain(crate::cgroup::memory_limit(skipped_levels)).min()
 }
 
 #[cfg(test)]
@@ -90,41 +66,5 @@ mod tests {
     #[test]
     fn the_default_memory_is_sane() {
         assert!((1 << 20..1 << 50).contains(&memory_default()));
-    }
-
-    #[test]
-    fn ancestor_cgroup_limit_applies() {
-        let limit = |cgroup: &str, limited: &str| {
-            cgroup_limit(0, |path| match path.to_str()? {
-                "/proc/self/cgroup" => Some(format!("{cgroup}\n")),
-                path if path == limited => Some("4194304000\n".into()),
-                _ => Some("max\n".into()),
-            })
-        };
-        let job = "/slurmstepd.scope/job_1";
-        let task = "/slurmstepd.scope/job_1/step_0/task_0";
-        for (cgroup, limited) in [
-            (format!("0::{task}"), format!("/sys/fs/cgroup{job}/memory.max")),
-            (format!("0::{task}"), format!("/sys/fs/cgroup{task}/memory.max")),
-            ("0::/".into(), "/sys/fs/cgroup/memory.max".into()),
-            (
-                format!("3:cpu,cpuacct:/\n4:memory:{task}\n0::/"),
-                format!("/sys/fs/cgroup/memory{job}/memory.limit_in_bytes"),
-            ),
-        ] {
-            assert_eq!(limit(&cgroup, &limited), Some(4_194_304_000), "{limited}");
-        }
-        assert_eq!(limit("0::/", "none"), None);
-    }
-
-    #[test]
-    fn unit_limit_can_be_ignored() {
-        let read = |path: &Path| match path.to_str()? {
-            "/proc/self/cgroup" => Some("0::/slice/unit".into()),
-            "/sys/fs/cgroup/slice/unit/memory.max" => Some("1".into()),
-            "/sys/fs/cgroup/slice/memory.max" => Some("2".into()),
-            _ => None,
-        };
-        assert_eq!((cgroup_limit(0, read), cgroup_limit(1, read)), (Some(1), Some(2)));
     }
 }
