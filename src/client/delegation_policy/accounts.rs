@@ -48,24 +48,16 @@ pub(crate) enum DirectoryEvent {
     Returned,
 }
 
-/// The case for requesting a write delegation. It lapses after a pause of [`WINDOW`].
-#[derive(Clone, Copy, Debug, Default)]
-struct Demand {
-    price: Price,
-    /// The delegation was recalled after it had paid off, and no change has followed yet.
-    has_paid_off: bool,
-    expires: Time,
-}
-
 #[derive(Debug, Default)]
 struct Account {
     /// The part of the listings and acquisitions since the last recall that has not been saved yet.
     unpaid: usize,
-    /// What the current write delegation has saved beyond that.
-    savings: usize,
     /// The requests since the last recall that went to the leader while the session was in debt.
     requests: usize,
-    demand: Demand,
+    /// The write delegation's savings count only beyond `unpaid`.
+    price: Price,
+    /// When the write delegation was recalled, if it had paid off and no change has followed.
+    paid_off_at: Option<Time>,
     /// Whether another session has ever recalled the write delegation.
     is_shared: bool,
 }
@@ -85,21 +77,17 @@ impl DirectoryAccounts {
     }
 
     pub(super) fn price(&self, now: Time, directory: InodeId) -> Price {
-        self.demand(now, directory).price
+        self.accounts.get(&directory).map(|it| it.price.renewed(now)).unwrap_or_default()
     }
 
     /// Whether the next create should wait to regain the write delegation.
     pub(super) fn has_paid_off(&self, now: Time, directory: InodeId) -> bool {
-        self.demand(now, directory).has_paid_off
+        let recalled = self.accounts.get(&directory).and_then(|account| account.paid_off_at);
+        recalled.is_some_and(|at| now.since(at) <= WINDOW)
     }
 
     pub(super) fn is_shared(&self, directory: InodeId) -> bool {
         self.accounts.get(&directory).is_some_and(|account| account.is_shared)
-    }
-
-    fn demand(&self, now: Time, directory: InodeId) -> Demand {
-        let demand = self.accounts.get(&directory).map(|account| account.demand);
-        demand.filter(|demand| now <= demand.expires).unwrap_or_default()
     }
 }
 
@@ -120,11 +108,11 @@ impl DirectoryAccounts {
                 let account = self.account(directory);
                 let repaid = account.unpaid.min(CHANGE);
                 account.unpaid -= repaid;
-                account.savings += CHANGE - repaid;
+                account.price.on_saved(CHANGE - repaid);
             }
             DirectoryEvent::RemoteChange => {
                 self.on_remote_request(directory);
-                self.renew_demand(now, directory).price.on_remote_change();
+                self.renew(now, directory).on_remote_change();
             }
             DirectoryEvent::Disturbed => {
                 if let Some(account) = self.accounts.get_mut(&directory) {
@@ -132,20 +120,20 @@ impl DirectoryAccounts {
                     account.requests = 0;
                 }
             }
-            DirectoryEvent::Requested => self.renew_demand(now, directory).price.restart(),
+            DirectoryEvent::Requested => self.renew(now, directory).restart(),
             DirectoryEvent::Granted => {
                 let account = self.account(directory);
                 account.unpaid += WRITE_TRANSFER;
-                account.savings = 0;
+                account.price.clear_savings();
             }
-            DirectoryEvent::Refused => self.renew_demand(now, directory).price.on_refused(),
-            DirectoryEvent::ListingFailed => _ = self.settle(now, directory, usize::MAX),
+            DirectoryEvent::Refused => self.renew(now, directory).on_refused(),
+            DirectoryEvent::ListingFailed => _ = self.renew(now, directory).settle(usize::MAX),
             DirectoryEvent::Recalled => {
-                self.account(directory).is_shared = true;
-                let has_paid_off = self.settle(now, directory, WRITE_RECALL);
-                self.renew_demand(now, directory).has_paid_off = has_paid_off;
+                let has_paid_off = self.renew(now, directory).settle(WRITE_RECALL);
+                let account = self.account(directory);
+                (account.is_shared, account.paid_off_at) = (true, has_paid_off.then_some(now));
             }
-            DirectoryEvent::Returned => _ = self.settle(now, directory, WRITE_TRANSFER),
+            DirectoryEvent::Returned => _ = self.renew(now, directory).settle(WRITE_TRANSFER),
         }
     }
 
@@ -163,28 +151,16 @@ impl DirectoryAccounts {
     }
 
     fn account(&mut self, directory: InodeId) -> &mut Account {
-        if self.accounts.get(&directory).is_none() {
-            if self.accounts.len() >= DIRECTORIES_MAX {
-                self.accounts.pop_oldest();
-            }
-            return self.accounts.use_or_insert(directory, Account::default);
+        if self.accounts.get(&directory).is_none() && self.accounts.len() >= DIRECTORIES_MAX {
+            self.accounts.pop_oldest();
         }
-        self.accounts.use_mut(&directory).expect("the account exists")
+        self.accounts.use_or_insert(directory, Account::default)
     }
 
-    fn renew_demand(&mut self, now: Time, directory: InodeId) -> &mut Demand {
-        let price = self.price(now, directory);
-        let demand = Demand { price, has_paid_off: false, expires: now + WINDOW };
+    fn renew(&mut self, now: Time, directory: InodeId) -> &mut Price {
         let account = self.account(directory);
-        account.demand = demand;
-        &mut account.demand
-    }
-
-    /// Returns whether the delegation has saved its `cost`.
-    fn settle(&mut self, now: Time, directory: InodeId, cost: usize) -> bool {
-        let savings = std::mem::take(&mut self.account(directory).savings);
-        tracing::debug!(%directory, savings, cost, "a directory's write delegation ends");
-        self.renew_demand(now, directory).price.settle(savings, cost)
+        (account.price, account.paid_off_at) = (account.price.renewed(now), None);
+        &mut account.price
     }
 }
 

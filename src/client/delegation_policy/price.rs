@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use dfs_proto::internal::delegation_costs::{CHANGE, WRITE_TRANSFER};
+use dfs_proto::time::Time;
 
 /// Changes belong together while their gaps are at most this long.
 pub(super) const WINDOW: Duration = Duration::from_secs(2);
@@ -22,9 +23,19 @@ pub(crate) struct Price {
     spent: usize,
     /// 0 unless the last request was in vain.
     asked: usize,
+    /// What the current delegation has saved.
+    savings: usize,
+    renewed: Time,
 }
 
 impl Price {
+    /// The price after an event at `now`. It lapses in a pause of [`WINDOW`].
+    pub(super) fn renewed(self, now: Time) -> Price {
+        let has_lapsed = now.since(self.renewed) > WINDOW;
+        let (spent, asked) = if has_lapsed { (0, 0) } else { (self.spent, self.asked) };
+        Price { spent, asked, renewed: now, ..self }
+    }
+
     /// Whether the price of an earlier, vain request has been paid.
     pub(crate) fn is_paid(self) -> bool {
         self.spent >= self.asked
@@ -44,16 +55,26 @@ impl Price {
         self.spent = 0;
     }
 
+    /// Called before a new delegation is used.
+    pub(crate) fn clear_savings(&mut self) {
+        self.savings = 0;
+    }
+
+    pub(crate) fn on_saved(&mut self, cost: usize) {
+        self.savings = self.savings.saturating_add(cost);
+    }
+
     pub(crate) fn on_refused(&mut self) {
-        self.settle(0, PRICE_MIN);
+        self.clear_savings();
+        self.settle(PRICE_MIN);
     }
 
     /// Called when a delegation ends at this `cost`. Returns whether it has paid off.
-    pub(crate) fn settle(&mut self, savings: usize, cost: usize) -> bool {
-        let has_paid_off = savings >= cost;
-        let doubled = (2 * self.asked).max(cost.saturating_sub(savings)).min(PRICE_MAX);
-        *self = Price { spent: 0, asked: if has_paid_off { 0 } else { doubled } };
-        has_paid_off
+    pub(crate) fn settle(&mut self, cost: usize) -> bool {
+        let loss = cost.saturating_sub(std::mem::take(&mut self.savings));
+        self.asked = if loss == 0 { 0 } else { (2 * self.asked).max(loss).min(PRICE_MAX) };
+        self.restart();
+        loss == 0
     }
 }
 
@@ -83,10 +104,12 @@ mod tests {
     #[test]
     fn a_loss_is_paid_back_before_the_next_request() {
         let mut price = Price::default();
-        assert!(!price.settle(10 * CHANGE, 64 * CHANGE));
+        price.on_saved(10 * CHANGE);
+        assert!(!price.settle(64 * CHANGE));
         assert_eq!(changes_until_earned(&mut price), 54);
 
-        assert!(price.settle(64 * CHANGE, 64 * CHANGE));
+        price.on_saved(64 * CHANGE);
+        assert!(price.settle(64 * CHANGE));
         assert!(price.is_paid());
         assert_eq!(changes_until_earned(&mut price), 2);
     }

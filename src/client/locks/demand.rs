@@ -10,8 +10,6 @@ use crate::delegation_policy::price::Price;
 pub(super) struct Demand {
     is_active: bool,
     price: Price,
-    /// What the delegation has saved.
-    savings: usize,
     last_used: Time,
 }
 
@@ -29,19 +27,20 @@ impl Demand {
     pub(super) fn earns_delegation(&mut self, now: Time) -> bool {
         self.last_used = now;
         self.price.on_remote_change();
-        (self.is_active, self.savings) = (self.price.is_earned(), 0);
+        self.price.clear_savings();
+        self.is_active = self.price.is_earned();
         self.is_active
     }
 
     pub(super) fn on_granted_locally(&mut self, now: Time) {
         self.last_used = now;
-        self.savings = self.savings.saturating_add(CHANGE);
+        self.price.on_saved(CHANGE);
     }
 
     /// Stops using the delegation. Returns whether it was active.
     pub(super) fn deactivate(&mut self) -> bool {
         if self.is_active {
-            self.price.settle(self.savings, FILE_RECALL);
+            self.price.settle(FILE_RECALL);
         }
         self.price.restart();
         std::mem::take(&mut self.is_active)
