@@ -8,6 +8,7 @@ mod compat;
 pub mod config_file;
 pub mod discovery;
 pub mod entropy;
+mod escapes;
 pub mod http;
 mod job_secret;
 #[cfg(feature = "programs")]
@@ -38,6 +39,7 @@ pub mod internal {
     };
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
+    pub use crate::escapes::unescape;
     pub use crate::http::status::state_text;
     pub use crate::job_secret::{inherited_job, is_among, job_variables, secret_for};
     pub use crate::monitor_key::{monitor_key, write_monitor_key};

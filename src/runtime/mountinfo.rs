@@ -102,7 +102,8 @@ pub fn containing<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a Mount
 
 /// Parses a line such as `36 35 0:42 / /mnt/dfs rw,noatime shared:1 - fuse.dfs-mount dfs rw`.
 fn parse_line(line: &[u8]) -> Option<MountEntry> {
-    let fields: Vec<Vec<u8>> = line.split(|&byte| byte == b' ').map(unescape).collect();
+    let fields: Vec<Vec<u8>> =
+        line.split(|&byte| byte == b' ').map(crate::escapes::unescape).collect();
     let text = |index: usize| Some(String::from_utf8_lossy(fields.get(index)?).into_owned());
     // A dash ends the variable-length list of optional fields.
     let dash = fields.iter().skip(6).position(|field| field == b"-")? + 6;
@@ -122,22 +123,6 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
         options: text(dash + 3).unwrap_or_default(),
         flags: text(5)?,
     })
-}
-
-/// Decodes the kernel's octal escapes, such as `\040` for a space.
-fn unescape(mut field: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(field.len());
-    loop {
-        let (byte, rest) = match field {
-            [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', rest @ ..] => {
-                ((a - b'0') << 6 | (b - b'0') << 3 | (c - b'0'), rest)
-            }
-            [byte, rest @ ..] => (*byte, rest),
-            [] => return bytes,
-        };
-        bytes.push(byte);
-        field = rest;
-    }
 }
 
 #[cfg(test)]

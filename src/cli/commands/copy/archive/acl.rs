@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use dfs_proto::internal::acl::{Acl, Entry, Tag, UNDEFINED_ID};
+use dfs_runtime::internal::unescape;
 
 use super::accounts::{Account, Accounts};
 
@@ -30,7 +31,7 @@ pub fn from_text(text: &[u8], accounts: &mut Accounts) -> Option<(Bytes, Vec<Str
             _ => return None,
         };
         let mut id = |kind| {
-            let named = name.parse().ok().or_else(|| accounts.id(kind, &unquote(name)));
+            let named = name.parse().ok().or_else(|| accounts.id(kind, &unescape(name.as_bytes())));
             named.or(number.parse().ok())
         };
         let (tag, id) = match (word, name) {
@@ -67,24 +68,6 @@ pub fn to_text(acl: &Acl) -> String {
         format!("{word}:{id}:{}{}{}", bit(4, 'r'), bit(2, 'w'), bit(1, 'x'))
     });
     entries.collect::<Vec<_>>().join(",")
-}
-
-/// Decodes libacl's escapes, as in `CORP\\domain\040users`.
-fn unquote(name: &str) -> Vec<u8> {
-    let mut rest = name.as_bytes();
-    let mut bytes = Vec::new();
-    loop {
-        let (byte, length) = match *rest {
-            [] => return bytes,
-            [b'\\', b'\\', ..] => (b'\\', 2),
-            [b'\\', a @ b'0'..=b'3', b @ b'0'..=b'7', c @ b'0'..=b'7', ..] => {
-                ((a & 7) << 6 | (b & 7) << 3 | c & 7, 4)
-            }
-            [byte, ..] => (byte, 1),
-        };
-        bytes.push(byte);
-        rest = &rest[length..];
-    }
 }
 
 #[cfg(test)]
