@@ -4,31 +4,26 @@ use std::path::Path;
 
 const ROOT: &str = "/sys/fs/cgroup";
 
-/// A controller, and the files that begin with its limit in cgroup v1 and v2.
-struct Controller {
-    name: &'static str,
-    v1_file: &'static str,
-    v2_file: &'static str,
-}
+/// A controller's name, and the files that begin with its limit in cgroup v1 and v2.
+type Controller = [&'static str; 3];
 
-const MEMORY: Controller =
-    Controller { name: "memory", v1_file: "memory.limit_in_bytes", v2_file: "memory.max" };
-const CPU: Controller = Controller { name: "cpu", v1_file: "cpu.cfs_quota_us", v2_file: "cpu.max" };
+const MEMORY: Controller = ["memory", "memory.limit_in_bytes", "memory.max"];
+const CPU: Controller = ["cpu", "cpu.cfs_quota_us", "cpu.max"];
 
 /// The innermost `skipped_levels` cgroups are ignored.
 pub(crate) fn memory_limit(skipped_levels: usize) -> Option<u64> {
-    lowest_limit(&MEMORY, skipped_levels, |path| crate::text::read_lossy(path).ok())
+    lowest_limit(MEMORY, skipped_levels, |path| crate::text::read_lossy(path).ok())
 }
 
 /// Whether the CPU time of this process counts against a quota.
 pub fn has_cpu_quota() -> bool {
-    lowest_limit(&CPU, 0, |path| crate::text::read_lossy(path).ok()).is_some()
+    lowest_limit(CPU, 0, |path| crate::text::read_lossy(path).ok()).is_some()
 }
 
 /// Returns the lowest limit of this process's cgroup and its ancestors. Schedulers such as Slurm
 /// set the limit on the job and run its processes in unlimited child cgroups.
 fn lowest_limit(
-    controller: &Controller,
+    [controller, v1_file, v2_file]: Controller,
     skipped_levels: usize,
     read: impl Fn(&Path) -> Option<String>,
 ) -> Option<u64> {
@@ -38,9 +33,9 @@ fn lowest_limit(
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(cgroup)) = (fields.next(), fields.next()) else { continue };
         let (root, file) = if controllers.is_empty() {
-            (ROOT.into(), controller.v2_file)
-        } else if controllers.split(',').any(|name| name == controller.name) {
-            (Path::new(ROOT).join(controller.name), controller.v1_file)
+            (ROOT.into(), v2_file)
+        } else if controllers.split(',').any(|name| name == controller) {
+            (Path::new(ROOT).join(controller), v1_file)
         } else {
             continue;
         };
@@ -61,7 +56,7 @@ mod tests {
     #[test]
     fn ancestor_cgroup_limit_applies() {
         let limit = |cgroup: &str, limited: &str| {
-            lowest_limit(&MEMORY, 0, |path| match path.to_str()? {
+            lowest_limit(MEMORY, 0, |path| match path.to_str()? {
                 "/proc/self/cgroup" => Some(format!("{cgroup}\n")),
                 path if path == limited => Some("4194304000\n".into()),
                 _ => Some("max\n".into()),
@@ -91,7 +86,7 @@ mod tests {
             "/sys/fs/cgroup/slice/memory.max" => Some("2".into()),
             _ => None,
         };
-        assert_eq!([0, 1].map(|skipped| lowest_limit(&MEMORY, skipped, read)), [Some(1), Some(2)]);
+        assert_eq!([0, 1].map(|skipped| lowest_limit(MEMORY, skipped, read)), [Some(1), Some(2)]);
     }
 
     #[test]
@@ -108,7 +103,7 @@ mod tests {
                 "/proc/self/cgroup" => Some(cgroup.into()),
                 path => (path == file).then(|| content.into()),
             };
-            assert_eq!(lowest_limit(&CPU, 0, read), quota, "{cgroup}: {content}");
+            assert_eq!(lowest_limit(CPU, 0, read), quota, "{cgroup}: {content}");
         }
     }
 }

@@ -65,12 +65,9 @@ impl Node {
     /// Applies an entry, dispatches its effects and replies to the peer waiting for it. Returns
     /// false, without changing anything, if the entry cannot be applied.
     pub(crate) fn on_committed(&mut self, index: u64, term: Term, data: &[u8]) -> bool {
-        let mut entry = match self.metadata.decode(data, self.io.config.level) {
-            Ok(entry) => entry,
-            Err(_) => {
-                tracing::error!(index, "this release is too old for a log entry; upgrade it");
-                return false;
-            }
+        let Ok(mut entry) = self.metadata.decode(data, self.io.config.level) else {
+            tracing::error!(index, "this release is too old for a log entry; upgrade it");
+            return false;
         };
         let command = &entry.command;
         let namespace = &mut self.metadata.namespace;
