@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::message::Response;
@@ -74,7 +73,7 @@ impl Calls {
                 Op::SetAttributes { set, .. } => {
                     can_journal_attributes(attrs) && !changes_directory_permissions(attrs, set)
                 }
-                Op::SetXattr { name, .. } if is_directory && name.as_bytes() == ACCESS_ACL => false,
+                Op::SetXattr { .. } | Op::RemoveXattr { .. } if is_directory => false,
                 Op::SetXattr { name, value, .. } => {
                     attrs.xattrs.is_plain()
                         && can_journal_xattr(cluster, attrs, name.as_bytes(), value)

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_client::{Call, Reply};
 use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
-use dfs_proto::posix::xattr::ACCESS_ACL;
+use dfs_proto::posix::xattr::{ACCESS_ACL, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes};
 
 use super::busy_directories::cluster::{Cluster, OLD_LEVEL};
 use super::patience::stat;
-use crate::calls::{acl, get_acl, name, set_xattr};
+use crate::calls::{acl, name, set_xattr};
 use crate::kernel::Linux;
 use crate::plan::{Fault, LEADER};
 use crate::run::Run;
@@ -29,12 +29,15 @@ use crate::world::{Death, MILLISECOND, SECOND};
 /// A lease, an election, and some round trips.
 const PAUSE_MAX: u64 = 10 * SECOND;
 
+const NOTE: &[u8] = b"user.note";
+
 type Entry = (InodeId, Name);
 
 /// A directory as the worker has last seen it.
 struct Known {
     attributes: Attributes,
-    acl: Result<QueryReply, Status>,
+    /// The answers to [`xattr_queries`].
+    xattrs: [Result<QueryReply, Status>; 3],
 }
 
 struct Scene {
@@ -132,11 +135,12 @@ impl Scene {
 
     fn restrict(&mut self, ino: InodeId) {
         let (mode, user) = (self.cluster.random.below(0o1000), self.cluster.random.below(4));
-        let set = match self.cluster.random.below(3) {
+        let set = match self.cluster.random.below(4) {
             0 => SetAttributes { mode: Some(mode as u16), ..SetAttributes::default() },
             1 => SetAttributes { uid: Some(user as u32), ..SetAttributes::default() },
-            _ => {
-                let call = set_xattr(ino, ACCESS_ACL, acl(mode as u16, user as u32));
+            kind => {
+                let name = if kind == 2 { ACCESS_ACL } else { NOTE };
+                let call = set_xattr(ino, name, acl(mode as u16, user as u32));
                 self.cluster.run.call_ok(self.worker, call);
                 return;
             }
@@ -188,8 +192,8 @@ impl Scene {
             else {
                 panic!("a stat returns attributes")
             };
-            let acl = run.call(self.worker, get_acl(ino)).map(query_reply);
-            self.known.insert(ino, Known { attributes, acl });
+            let ask = |query| run.call(self.worker, Call::Query(query)).map(query_reply);
+            self.known.insert(ino, Known { attributes, xattrs: xattr_queries(ino).map(ask) });
         }
     }
 
@@ -206,7 +210,7 @@ impl Scene {
             queries.push(Query::Resolve { path: names.collect() });
             for ((parent, name), ino) in path {
                 queries.extend([Query::Lookup { parent, name }, Query::Attributes { ino }]);
-                queries.push(acl_query(ino));
+                queries.extend(xattr_queries(ino));
             }
         }
         queries
@@ -220,9 +224,10 @@ impl Scene {
             Query::Lookup { parent, name } => step(*parent, name),
             Query::Resolve { path } => path.iter().try_fold(ROOT, step),
             Query::Attributes { ino } => self.known.contains_key(ino).then_some(*ino),
-            Query::Xattr { ino, .. } => {
-                let known = self.known.get(ino).map(|it| &it.acl);
-                assert!(known.is_none_or(|it| *it == answer), "stale permissions: ACL of {ino}");
+            Query::Xattr { ino, .. } | Query::Xattrs { ino } => {
+                let index = xattr_queries(*ino).iter().position(|it| it == query).unwrap();
+                let known = self.known.get(ino).map(|it| &it.xattrs[index]);
+                assert!(known.is_none_or(|it| *it == answer), "stale permissions: {query:?}");
                 return false;
             }
             _ => unreachable!(),
@@ -255,9 +260,10 @@ fn query_reply(reply: Reply) -> QueryReply {
     reply
 }
 
-fn acl_query(ino: InodeId) -> Query {
-    let Call::Query(query) = get_acl(ino) else { unreachable!() };
-    query
+/// What `ls -l` asks about a directory, besides its attributes.
+fn xattr_queries(ino: InodeId) -> [Query; 3] {
+    let value = |name| Query::Xattr { ino, name: XattrName::new(name).unwrap() };
+    [value(ACCESS_ACL), value(NOTE), Query::Xattrs { ino }]
 }
 
 fn set_reachable(run: &mut Run, is_reachable: bool) {
@@ -314,7 +320,9 @@ pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
     let entries =
         scene.entries.keys().filter(|(parent, _)| *parent == ROOT || ever.contains(parent));
     let lookups = entries.cloned().map(|(parent, name)| Query::Lookup { parent, name });
-    let checks = ever.iter().flat_map(|&ino| [Query::Attributes { ino }, acl_query(ino)]);
+    let checks = ever
+        .iter()
+        .flat_map(|&ino| xattr_queries(ino).into_iter().chain([Query::Attributes { ino }]));
     let mut all = Vec::from_iter(lookups.chain(checks));
     all.extend(open.iter().filter(|query| matches!(query, Query::Resolve { .. })).cloned());
     let library = scene.library;

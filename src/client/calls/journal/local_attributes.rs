@@ -15,7 +15,7 @@ use dfs_proto::internal::{
     SharingBug, XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, record_bytes,
 };
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, XattrFlags};
+use dfs_proto::posix::xattr::{CAPABILITY, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::batch::{Change, JournalEntry};
@@ -156,8 +156,7 @@ impl DataPath {
             && cluster.cache.delegations.is_acquired(ino)
             && cluster.io.environment.injected_bug != Some(SharingBug::PermissionsBuffered)
         {
-            let changes_acl = xattr.as_ref().is_some_and(|it| it.name.as_bytes() == ACCESS_ACL);
-            require(!changes_acl && !changes_directory_permissions(&committed, set))?;
+            require(xattr.is_none() && !changes_directory_permissions(&committed, set))?;
         }
 
         let charge = match &xattr {

@@ -1,7 +1,7 @@
 //! What the holder of an acquired directory never buffers, so that paths through the directory keep
 //! working if the holder vanishes:
 //!
-//! - a change of its owner, mode or access ACL;
+//! - a change of its owner, mode or extended attributes, which `ls -l` reads for `..`;
 //! - its rename;
 //! - the removal or rename of a subdirectory, without that subdirectory's own write delegation.
 //!

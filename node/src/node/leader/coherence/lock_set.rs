@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::level::Needs;
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
+use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
@@ -391,7 +391,7 @@ pub fn directory_recalls(
 /// What a query needs to know of an inode.
 #[derive(Clone, Copy, Debug)]
 pub enum Needed {
-    /// Its owner, mode and ACL. The other attributes may be approximate.
+    /// Its owner, mode and extended attributes. The other attributes may be approximate.
     Permissions,
     /// That this inode is still the directory's entry.
     Child(InodeId),
@@ -423,8 +423,9 @@ pub fn first_recall(
             }
             recall(ino, Needed::Everything)
         }
-        Query::Attributes { ino } => recall(*ino, Needed::Permissions),
-        Query::Xattr { ino, name } if name.as_bytes() == ACCESS_ACL => {
+        // On a file, extended attributes need the recall too, because the writer's commit clears
+        // the file capabilities attribute.
+        Query::Attributes { ino } | Query::Xattr { ino, .. } | Query::Xattrs { ino } => {
             recall(*ino, Needed::Permissions)
         }
         // A listing recalls only the directory, not its children. The reply marks the children
@@ -432,11 +433,7 @@ pub fn first_recall(
         Query::ReadDirectory { ino, .. }
         | Query::Extents { ino, .. }
         | Query::Seek { ino, .. }
-        | Query::TestLock { ino, .. }
-        // Extended attributes need the recall too, because the writer's commit clears the file
-        // capabilities attribute.
-        | Query::Xattr { ino, .. }
-        | Query::Xattrs { ino } => recall(*ino, Needed::Everything),
+        | Query::TestLock { ino, .. } => recall(*ino, Needed::Everything),
         // An open needs no recall: unless the reply grants a delegation, the client ignores the
         // attributes in the reply.
         _ => None,
