@@ -18,7 +18,7 @@ pub const WRITE_RECALL: usize = 7 * CHANGE;
 
 /// The recall of a delegation on a file or its locks. The other session waits for uploads and a
 /// commit, or for its lock, and mounts drop the file's pages at the next grant.
-pub const FILE_RECALL: usize = 64 * CHANGE;
+pub const FILE_RECALL: usize = 16 * CHANGE;
 
 /// A read delegation on a file that is being changed. A lookup and an open must pay for it, because
 /// a mount decides at the open whether a descriptor ever uses the page cache.

@@ -448,7 +448,7 @@ fn disjoint_writes_to_locked_page_are_merged() {
         let exclusive = Some(LockMode::Exclusive);
         assert_eq!(world.call(lock(handle, 0, exclusive)), Reply::Done);
         if has_write_delegation {
-            world.run_for(limits::CONTENDED_TIME * 2);
+            world.run_for(limits::CONTENDED_TIME * 3);
             for _ in 0..3 {
                 world.write(ino, handle, 2 * PAGE as u64, b"more", WriteKind::At);
             }

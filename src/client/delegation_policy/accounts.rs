@@ -121,11 +121,7 @@ impl DirectoryAccounts {
                 }
             }
             DirectoryEvent::Requested => self.renew(now, directory).restart(),
-            DirectoryEvent::Granted => {
-                let account = self.account(directory);
-                account.unpaid += WRITE_TRANSFER;
-                account.price.clear_savings();
-            }
+            DirectoryEvent::Granted => self.account(directory).unpaid += WRITE_TRANSFER,
             DirectoryEvent::Refused => self.renew(now, directory).on_refused(),
             DirectoryEvent::ListingFailed => _ = self.renew(now, directory).settle(usize::MAX),
             DirectoryEvent::Recalled => {

@@ -30,7 +30,7 @@ pub(crate) struct Price {
 
 impl Price {
     /// The price after an event at `now`. It lapses in a pause of [`WINDOW`].
-    pub(super) fn renewed(self, now: Time) -> Price {
+    pub(crate) fn renewed(self, now: Time) -> Price {
         let has_lapsed = now.since(self.renewed) > WINDOW;
         let (spent, asked) = if has_lapsed { (0, 0) } else { (self.spent, self.asked) };
         Price { spent, asked, renewed: now, ..self }
@@ -50,14 +50,9 @@ impl Price {
         self.spent = self.spent.saturating_add(CHANGE);
     }
 
-    /// Starts paying again, as after a request.
+    /// Starts counting again, as after a request.
     pub(crate) fn restart(&mut self) {
-        self.spent = 0;
-    }
-
-    /// Called before a new delegation is used.
-    pub(crate) fn clear_savings(&mut self) {
-        self.savings = 0;
+        (self.spent, self.savings) = (0, 0);
     }
 
     pub(crate) fn on_saved(&mut self, cost: usize) {
@@ -65,13 +60,13 @@ impl Price {
     }
 
     pub(crate) fn on_refused(&mut self) {
-        self.clear_savings();
+        self.restart();
         self.settle(PRICE_MIN);
     }
 
     /// Called when a delegation ends at this `cost`. Returns whether it has paid off.
     pub(crate) fn settle(&mut self, cost: usize) -> bool {
-        let loss = cost.saturating_sub(std::mem::take(&mut self.savings));
+        let loss = cost.saturating_sub(self.savings);
         self.asked = if loss == 0 { 0 } else { (2 * self.asked).max(loss).min(PRICE_MAX) };
         self.restart();
         loss == 0

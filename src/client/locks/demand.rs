@@ -25,16 +25,15 @@ impl Demand {
 
     /// Counts an unlock through the cluster. Returns whether to request the delegation now.
     pub(super) fn earns_delegation(&mut self, now: Time) -> bool {
-        self.last_used = now;
+        (self.last_used, self.price) = (now, self.price.renewed(now));
         self.price.on_remote_change();
-        self.price.clear_savings();
         self.is_active = self.price.is_earned();
         self.is_active
     }
 
     pub(super) fn on_granted_locally(&mut self, now: Time) {
         self.last_used = now;
-        self.price.on_saved(CHANGE);
+        self.price.on_saved(if self.is_active { CHANGE } else { 0 });
     }
 
     /// Stops using the delegation. Returns whether it was active.

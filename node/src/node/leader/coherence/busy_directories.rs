@@ -22,6 +22,8 @@ use dfs_proto::types::{InodeId, SessionId};
 
 /// Sessions alternate in a directory until one has made this many further changes in a row.
 const UNDISTURBED_CHANGES: u8 = 4;
+/// A change needs only a few queries. This many per writer without one show that others read.
+const READS_PER_WRITER: usize = 4;
 /// Further directories do not become busy.
 const CHANGED_DIRECTORIES_MAX: usize = 1 << 14;
 /// With more writers than this, every session counts as one.
@@ -36,6 +38,8 @@ struct Directory {
     last_writer: SessionId,
     /// Whether another session has asked about it since the last change.
     has_reader: bool,
+    /// The queries of all sessions since the last change.
+    queries: usize,
     /// How many more changes the last writer must make before the sessions no longer alternate.
     alternation: u8,
 }
@@ -67,8 +71,15 @@ impl BusyDirectories {
         self.0.get(&directory).is_some_and(|it| it.alternation > 0)
     }
 
+    /// Whether the queries since the last change have paid for recalling cached entries.
+    pub fn is_mostly_read(&self, directory: InodeId) -> bool {
+        self.0.get(&directory).is_some_and(|it| it.queries > READS_PER_WRITER * it.writers.len())
+    }
+
     pub fn on_query(&mut self, session: SessionId, directory: InodeId) {
-        self.0.entry(directory).and_modify(|it| it.has_reader |= it.last_writer != session);
+        let Some(directory) = self.0.get_mut(&directory) else { return };
+        directory.has_reader |= directory.last_writer != session;
+        directory.queries += 1;
     }
 
     /// Called when an operation of the session has changed entries in the directory.
@@ -88,12 +99,14 @@ impl BusyDirectories {
             writers: Vec::new(),
             last_writer: session,
             has_reader: false,
+            queries: 0,
             alternation: 0,
         });
         if directory.writers.len() <= WRITERS_MAX && !directory.writers.contains(&session) {
             directory.writers.push(session);
         }
 
+        directory.queries = 0;
         let had_reader = std::mem::take(&mut directory.has_reader);
         let is_new_writer = std::mem::replace(&mut directory.last_writer, session) != session;
         if was_recalled || had_reader || is_new_writer {
@@ -159,6 +172,20 @@ mod tests {
         assert_eq!(directories.take_quiet(NOW + half), []);
         assert_eq!(directories.take_quiet(NOW + limits::CONTENDED_TIME), [INO]);
         assert!(!directories.is_busy(INO));
+    }
+
+    #[test]
+    fn a_directory_is_mostly_read_until_the_next_change() {
+        let mut directories = BusyDirectories::default();
+        make_busy(&mut directories, INO);
+        for _ in 0..=READS_PER_WRITER {
+            assert!(!directories.is_mostly_read(INO));
+            directories.on_query(A, INO);
+        }
+        assert!(directories.is_mostly_read(INO));
+
+        directories.on_entries_changed(NOW, A, INO, false);
+        assert!(!directories.is_mostly_read(INO));
     }
 
     #[test]

@@ -659,8 +659,8 @@ impl Caching {
             .then_some(Grant { ino, rights })
     }
 
-    /// Only a reader that lists a busy directory may begin to cache its entries. A lookup is not
-    /// enough, because Linux makes one before each change.
+    /// A session may begin to cache a busy directory's entries if it is a reader and lists them, or
+    /// after many lookups. One is not enough, because Linux makes one before each change.
     fn rights_in_busy_directory(
         &self,
         session: SessionId,
@@ -669,7 +669,8 @@ impl Caching {
     ) -> Delegation {
         let is_listing = rights.contains(Delegation::NAMES.with(Delegation::READ));
         let has_names = self.delegations.held(session, ino).contains(Delegation::NAMES);
-        match has_names || is_listing && !self.busy.is_writer(session, ino) {
+        let is_reader = is_listing && !self.busy.is_writer(session, ino);
+        match has_names || is_reader || self.busy.is_mostly_read(ino) {
             true => rights.without(Delegation::FILES),
             false => rights.without(Delegation::FILES.with(Delegation::NAMES)),
         }
