@@ -46,6 +46,10 @@ impl Price {
         self.spent >= self.asked.max(PRICE_MIN)
     }
 
+    pub(crate) fn has_saved(self) -> bool {
+        self.savings > 0
+    }
+
     pub(crate) fn on_remote_change(&mut self) {
         self.spent = self.spent.saturating_add(CHANGE);
     }

@@ -39,7 +39,8 @@ impl Demand {
     /// Stops using the delegation. Returns whether it was active.
     pub(super) fn deactivate(&mut self) -> bool {
         if self.is_active {
-            self.price.settle(FILE_RECALL);
+            // Most unused delegations were refused, because a writer still had its lock.
+            self.price.settle(if self.price.has_saved() { FILE_RECALL } else { 4 * CHANGE });
         }
         self.price.restart();
         std::mem::take(&mut self.is_active)
