@@ -69,6 +69,8 @@ pub struct Page {
     pub session: SessionId,
     /// Whether a write has added the page, and has no reply yet.
     pub is_being_added: Cell<bool>,
+    /// The file's size when a writeback zeroed the rest of the page, since the last write into it.
+    pub zeroed_at_size: Cell<Option<u64>>,
     /// The file's size when the page left the cache.
     pub dropped_at_size: Cell<Option<u64>>,
 }
@@ -84,6 +86,7 @@ impl Page {
             is_dirty: Cell::new(false),
             session,
             is_being_added: Cell::new(false),
+            zeroed_at_size: Cell::new(None),
             dropped_at_size: Cell::new(None),
         })
     }

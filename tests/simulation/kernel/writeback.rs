@@ -22,6 +22,7 @@ impl State {
             let size = self.size(page.ino);
             if self.linux.zeroes_beyond_size() && size / PAGE == page.index {
                 page.bytes.borrow_mut()[(size % PAGE) as usize..].fill(0);
+                page.zeroed_at_size.update(|first| first.or(Some(size)));
             }
             let writeback = &mut self.inode(page.ino).writeback;
             assert!(writeback.pages.insert(page.index), "stores wait for the previous writeback");

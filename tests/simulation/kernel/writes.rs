@@ -156,6 +156,7 @@ impl Kernel {
             let page = self.grab_page(ino, index).await;
             self.trace(format_args!("writes into page {index} of {ino}"));
             page.copy_from(write.offset, &write.bytes);
+            page.zeroed_at_size.set(None);
             page.is_being_added.set(!page.is_up_to_date.get());
             pages.push(page.clone());
             if self.linux().locks_written_pages() {
@@ -173,17 +174,15 @@ impl Kernel {
         // The daemon gets what the pages contain by now.
         let mut bytes = Vec::new();
         for page in &pages {
-            let (part, start) = (page.clamp(&range), bytes.len());
+            let part = page.clamp(&range);
             page.copy_to(&range, &mut bytes);
-            let written = &write.bytes[(part.start - write.offset) as usize..];
-            let is_intact = written.starts_with(&bytes[start..]);
             self.state(|state| {
                 let cached = state.inodes[&ino].pages.get(&page.index);
                 if cached.is_some_and(|new| !Rc::ptr_eq(page, new)) {
                     state.record_race(Race::RereadPage, ino, part.clone());
                 }
-                if !is_intact && state.linux.zeroes_beyond_size() {
-                    state.record_race(Race::ZeroedWrite, ino, part);
+                if let Some(size) = page.zeroed_at_size.get().filter(|size| *size < part.end) {
+                    state.record_race(Race::ZeroedWrite, ino, part.start.max(size)..part.end);
                 }
             });
         }

@@ -126,7 +126,9 @@ fn share_file(seed: u64, linux: Linux, load: Load, workload: Workload) -> Verdic
             is_running.then(|| "a process is blocked".into())
         });
         if let Some(violation) = shared.violation.get() {
-            assert!(workload.uses_caches, "{}", violation.why);
+            // A lone process can only race with the mount, which has no reason to disturb it.
+            let is_alone = workload.roles.concat().len() == 1;
+            assert!(workload.uses_caches && !is_alone, "{}", violation.why);
             let races = mounts.map(|pid| run.world.mount(pid).kernel().races()).concat();
             return violation.excuse(&races, ino, workload.steps.contains(&Store));
         }
@@ -176,6 +178,13 @@ const ALL_STEPS: &[Step] =
 #[test]
 fn process_sees_its_own_writes() {
     check(20, small_file([&[Writer], &[]], Handover::Message, ALL_STEPS));
+}
+
+/// From Linux 6.17, a needless writeback of the last page would zero an append.
+#[test]
+fn lone_process_appends_beside_its_stores() {
+    let workload = small_file([&[Writer], &[]], Handover::Message, &[Store, Append, Step::Load]);
+    check(20, Workload { turns: 100, ..workload });
 }
 
 #[test]
