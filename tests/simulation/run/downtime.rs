@@ -10,42 +10,26 @@ use dfs_proto::wire::internal::patience::REVOKE_AFTER;
 use super::checks::can_lose_any_node;
 use super::*;
 
-#[derive(Default)]
-pub struct Downtime {
-    /// Past outages. They may overlap.
-    periods: Vec<Range<u64>>,
-    /// When the current outage began.
-    since: Option<u64>,
-    /// When clients exited in sight of the current leader.
-    seen_exits: Vec<u64>,
-    /// Whether a node has exited, and redundancy is not restored yet.
-    is_degraded: bool,
-}
+const GRACE: u64 = REVOKE_AFTER.as_nanos() as u64;
+/// How long a cluster needs to notice that a client is silent.
+const LEASE: u64 = (limits::SESSION_LEASE.as_nanos() + limits::SESSION_MARGIN.as_nanos()) as u64;
 
-impl Downtime {
-    fn set(&mut self, now: u64, is_outage: bool) {
-        if is_outage {
-            self.since.get_or_insert(now);
-        } else if let Some(since) = self.since.take() {
-            self.periods.push(since..now);
+/// Spans of time, which may overlap. One that has not ended yet is last, and ends at `u64::MAX`.
+#[derive(Clone, Default)]
+struct Periods(Vec<Range<u64>>);
+
+impl Periods {
+    fn set(&mut self, now: u64, is_active: bool) {
+        match self.0.last_mut().filter(|last| last.end == u64::MAX) {
+            Some(current) if !is_active => current.end = now,
+            None if is_active => self.0.push(now..u64::MAX),
+            _ => {}
         }
     }
 
-    /// A leader that did not see a client exit must treat it as silent.
-    fn add_unseen_exit(&mut self, at: u64) {
-        self.periods.push(at..at + REVOKE_AFTER.as_nanos() as u64);
-    }
-
-    pub fn on_new_leader(&mut self) {
-        for at in std::mem::take(&mut self.seen_exits) {
-            self.add_unseen_exit(at);
-        }
-    }
-
-    /// The length of the part of `span` that outages cover.
-    pub fn within(&self, span: Range<u64>) -> u64 {
-        let mut periods = self.periods.clone();
-        periods.extend(self.since.map(|since| since..u64::MAX));
+    /// The length of the part of `span` that the periods cover.
+    fn within(&self, span: Range<u64>) -> u64 {
+        let mut periods = self.0.clone();
         periods.sort_by_key(|period| period.start);
 
         let (mut total, mut counted_until) = (0, span.start);
@@ -55,6 +39,50 @@ impl Downtime {
             counted_until = counted_until.max(end);
         }
         total
+    }
+}
+
+#[derive(Default)]
+pub struct Downtime {
+    /// The outages of the cluster or of a client.
+    outages: Periods,
+    /// Those in which the nodes themselves could not work together.
+    cluster_outages: Periods,
+    /// When clients exited in sight of the current leader.
+    seen_exits: Vec<u64>,
+    /// When other clients exited. The leader must treat them as silent.
+    unseen_exits: Vec<u64>,
+    /// Whether a node has exited, and redundancy is not restored yet.
+    is_degraded: bool,
+}
+
+impl Downtime {
+    pub fn on_new_leader(&mut self) {
+        self.unseen_exits.append(&mut self.seen_exits);
+    }
+
+    /// How much of a call's duration the outages explain, for a client that waits `patience` for
+    /// an unreachable cluster.
+    ///
+    /// That timeout also limits the sum, with one exception: a client that the leader has asked to
+    /// wait for a silent one starts again after an outage of the cluster.
+    pub fn excuse(&self, call: Range<u64>, patience: u64) -> u64 {
+        let mut waits = self.outages.clone();
+        waits.0.extend(self.unseen_exits.iter().map(|&at| at..self.grace_end(at)));
+
+        let mut longest = waits.within(call.clone()).min(patience);
+        for outage in self.cluster_outages.0.iter().filter(|it| call.contains(&it.end)) {
+            let before = waits.within(call.start..outage.end).min(patience);
+            let grace = waits.within(outage.end..call.end.min(outage.end + GRACE));
+            longest = longest.max(before + grace);
+        }
+        longest
+    }
+
+    /// If the cluster has an outage before it has noticed an exit, the grace period follows that.
+    fn grace_end(&self, exit: u64) -> u64 {
+        let unnoticed = self.cluster_outages.0.iter().filter(|it| it.start <= exit + LEASE);
+        unnoticed.map(|outage| outage.end).fold(exit, u64::max).saturating_add(GRACE)
     }
 }
 
@@ -68,13 +96,19 @@ impl Run {
             self.downtime.is_degraded = !can_lose_any_node(&self.world, nodes);
         }
 
-        let is_only_failure = |node| broken.iter().all(|route| route.contains(&node));
-        let is_one_node = (0..nodes).any(is_only_failure);
+        let is_degraded = self.downtime.is_degraded;
+        let is_outage = |broken: &[[Host; 2]]| {
+            let is_only_failure = |node| broken.iter().all(|route| route.contains(&node));
+            // A node restarts without its replicas and its vote. If another one is silent before
+            // that is repaired, the repair waits for it, and so may calls.
+            let is_second_failure = !broken.is_empty() && is_degraded;
+            !(0..nodes).any(is_only_failure) || is_second_failure
+        };
+        self.downtime.outages.set(self.world.now, is_outage(&broken));
 
-        // A node restarts without its replicas and its vote. If another one is silent before that
-        // is repaired, the repair waits for it, and so may calls.
-        let is_second_failure = !broken.is_empty() && self.downtime.is_degraded;
-        self.downtime.set(self.world.now, !is_one_node || is_second_failure);
+        let mut between_nodes = broken;
+        between_nodes.retain(|route| route.iter().all(|host| *host < nodes));
+        self.downtime.cluster_outages.set(self.world.now, is_outage(&between_nodes));
     }
 
     /// Called just before a client is killed.
@@ -89,7 +123,7 @@ impl Run {
         if self.leader_host().is_some_and(reaches) {
             self.downtime.seen_exits.push(self.world.now);
         } else {
-            self.downtime.add_unseen_exit(self.world.now);
+            self.downtime.unseen_exits.push(self.world.now);
         }
     }
 
@@ -104,11 +138,28 @@ impl Run {
 
 #[test]
 fn overlapping_outages_count_once_and_only_within_the_span() {
-    let downtime =
-        Downtime { periods: vec![20..40, 0..30, 22..25], since: Some(90), ..Downtime::default() };
+    let mut periods = Periods(vec![20..40, 0..30, 22..25]);
+    periods.set(90, true);
 
-    assert_eq!(downtime.within(10..100), 40);
-    assert_eq!(downtime.within(40..90), 0);
+    assert_eq!(periods.within(10..100), 40);
+    assert_eq!(periods.within(40..90), 0);
+}
+
+#[test]
+fn only_a_grace_period_after_a_cluster_outage_exceeds_the_timeout() {
+    let excuse = |outage: Range<u64>, is_of_cluster: bool, exit: Option<u64>| {
+        let outages = Periods(Vec::from([outage.start * SECOND..outage.end * SECOND]));
+        let cluster_outages = if is_of_cluster { outages.clone() } else { Periods::default() };
+        let unseen_exits = Vec::from_iter(exit.map(|at| at * SECOND));
+        let downtime = Downtime { outages, cluster_outages, unseen_exits, ..Downtime::default() };
+        downtime.excuse(0..1000 * SECOND, 120 * SECOND) / SECOND
+    };
+
+    assert_eq!(excuse(0..62, true, Some(1)), 62 + 90);
+    assert_eq!(excuse(0..62, true, None), 62, "nobody is silent");
+    assert_eq!(excuse(0..200, true, None), 120, "the call must time out");
+    assert_eq!(excuse(0..62, false, Some(1)), 91, "the cluster was working");
+    assert_eq!(excuse(20..82, true, Some(0)), 90, "the cluster had noticed the exit");
 }
 
 #[test]
@@ -120,7 +171,7 @@ fn failure_of_one_node_is_no_outage() {
         run.run_for(SECOND);
         run.begin(fault(&run.plan));
         run.run_for(5 * SECOND);
-        run.downtime.within(0..run.world.now)
+        run.downtime.excuse(0..run.world.now, u64::MAX)
     };
     fn crash(host: Host) -> Fault {
         Fault::Crash { host, death: Death::Killed, restart_after: SECOND }

@@ -369,7 +369,7 @@ impl Run {
             return;
         }
         self.detect_evictions();
-        let excused = self.downtime.within(began..self.world.now).min(self.patience());
+        let excused = self.excused_wait(began);
         let Some(workload) = &mut self.workload else { return };
         // A call may take longer if its process was stopped meanwhile.
         if self.resumed_at.get(&client).is_none_or(|woke| *woke < began) {
@@ -401,11 +401,12 @@ impl Run {
         }
     }
 
-    /// The most that outages can add to the duration of a call.
-    fn patience(&self) -> u64 {
+    /// The most that outages can have added to the duration of a call.
+    fn excused_wait(&self, began: u64) -> u64 {
         let has_faults = !self.plan.faults.is_empty() || self.plan.attrition;
         let is_patient = has_faults && self.world.op_timeout.is_none();
-        if is_patient { MOUNT_OP_TIMEOUT.as_nanos() as u64 } else { 0 }
+        let patience = MOUNT_OP_TIMEOUT.as_nanos() as u64;
+        if is_patient { self.downtime.excuse(began..self.world.now, patience) } else { 0 }
     }
 
     fn on_timer(&mut self, timer: Timer) {

@@ -16,7 +16,7 @@ use dfs_proto::wire::namespace::{AllocateMode, LockWait, NewKind, Op, Query, Que
 
 use super::revocation::plan_with_pauses;
 use crate::calls::{create, create_delegated, create_file, name, read, unlink, write};
-use crate::plan::{Fault, LEADER, Plan};
+use crate::plan::{Fault, LEADER, Outage, Plan};
 use crate::run::Run;
 use crate::with_seeds;
 use crate::world::links::Links;
@@ -161,6 +161,21 @@ fn others_wait_for_a_client_that_returns_in_time() {
         }
         scene.assert_nothing_lost();
     });
+}
+
+/// The holder may only have been unable to reach the cluster, so it gets its whole grace period.
+#[test]
+fn grace_period_follows_an_outage_of_the_cluster() {
+    let mut scene = Scene::new(1);
+    scene.pause_holder();
+    let outage = Outage { length: 62 * SECOND, is_stopped: true };
+    scene.run.begin(Fault::Outage { hosts: vec![0, 1, 2], outage });
+
+    let call = scene.run.send(scene.mount, stat(scene.file));
+    scene.run.run_for(145 * SECOND);
+    scene.run.wait(call).unwrap();
+
+    scene.assert_elapsed(62 + AFTER_GRACE.start..62 + AFTER_GRACE.end + AFTER_LEASE.end);
 }
 
 #[test]
