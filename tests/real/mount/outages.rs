@@ -154,6 +154,24 @@ fn eviction_ends_the_wait_for_a_silent_mount() {
 }
 
 #[test]
+fn commands_create_directories_below_a_silent_mounts_directory() {
+    require!(Fuse);
+    let (cluster, silent, _other) = two_mounts();
+    cluster.dfs(&["mkdir", "-p", "/jobs/other"]).ok();
+    let mut writer = prepare(&silent, "touch jobs/{1..40}", ":");
+    silent.signal(libc::SIGSTOP);
+
+    let mut mkdir = Command::new(program("dfs"));
+    mkdir.args(["--nodes", &cluster.addresses(), "mkdir", "-p", "/jobs/other/new/deeper"]);
+    assert!(wait_child(&mut mkdir.spawn().unwrap(), TIMEOUT, "mkdir -p").success());
+    assert_eq!(cluster.dfs(&["ls", "/jobs/other/new"]).text(), "deeper/\n");
+
+    silent.signal(libc::SIGCONT);
+    proceed(&mut writer);
+    assert!(wait_child(&mut writer, TIMEOUT, "the writer").success());
+}
+
+#[test]
 fn a_removal_that_waits_leaves_the_parent_unlocked() {
     require!(Fuse);
     let (cluster, silent, other) = two_mounts();

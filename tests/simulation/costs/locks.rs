@@ -159,6 +159,22 @@ fn shared_locks_cost_nothing_while_nobody_writes() {
     }
 }
 
+/// SQLite's readers often ask while a writer still has its lock.
+#[test]
+fn refused_reader_soon_asks_again() {
+    let mut cluster = Cluster::new(9, 3);
+    let writer = cluster.client();
+    let (ino, _) = cluster.create(writer);
+    let reader = cluster.caching_client();
+    cluster.call(writer, try_lock(ino, 1, 1, EXCLUSIVE));
+    read_under_lock(&mut cluster, reader, ino, 3);
+    cluster.call(writer, try_lock(ino, 1, 1, None));
+
+    let requests = read_under_lock(&mut cluster, reader, ino, 100);
+
+    assert!(requests <= 16, "{requests} requests");
+}
+
 #[test]
 fn frequent_writer_rarely_waits_for_a_lock_delegation() {
     let mut cluster = Cluster::new(5, 3);
