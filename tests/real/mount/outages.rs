@@ -164,7 +164,7 @@ fn commands_create_directories_below_a_silent_mounts_directory() {
     let mut mkdir = Command::new(program("dfs"));
     mkdir.args(["--nodes", &cluster.addresses(), "mkdir", "-p", "/jobs/other/new/deeper"]);
     assert!(wait_child(&mut mkdir.spawn().unwrap(), TIMEOUT, "mkdir -p").success());
-    assert_eq!(cluster.dfs(&["ls", "/jobs/other/new"]).text(), "deeper/\n");
+    assert_eq!(cluster.dfs(&["ls", "/jobs/other/new"]).text(), "deeper\n");
 
     silent.signal(libc::SIGCONT);
     proceed(&mut writer);

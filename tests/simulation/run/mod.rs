@@ -403,10 +403,15 @@ impl Run {
 
     /// The most that outages can have added to the duration of a call.
     fn excused_wait(&self, began: u64) -> u64 {
+        let patience = self.patience();
+        if patience > 0 { self.downtime.excuse(began..self.world.now, patience) } else { 0 }
+    }
+
+    /// For how long a call may wait for an unreachable cluster.
+    fn patience(&self) -> u64 {
         let has_faults = !self.plan.faults.is_empty() || self.plan.attrition;
         let is_patient = has_faults && self.world.op_timeout.is_none();
-        let patience = MOUNT_OP_TIMEOUT.as_nanos() as u64;
-        if is_patient { self.downtime.excuse(began..self.world.now, patience) } else { 0 }
+        if is_patient { MOUNT_OP_TIMEOUT.as_nanos() as u64 } else { 0 }
     }
 
     fn on_timer(&mut self, timer: Timer) {
