@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use dfs_test_support::{Cluster, CommandResult, Mount, command, program, require};
+use dfs_test_support::{Cluster, CommandResult, Mount, command, program, require, two_mounts};
 
 use super::DETACH_OTHER_MOUNTS;
 use super::fixtures::terminal;
@@ -265,6 +265,27 @@ fn local_paths_mean_what_they_mean_to_linux() {
         mount.path().display()
     );
     assert_eq!(isolated(cluster.temp.path(), &script).text(), "");
+}
+
+#[test]
+fn forced_removals_of_the_same_files_succeed() {
+    require!(Fuse);
+    let (cluster, first, second) = two_mounts();
+    let paths = Vec::from_iter((0..200).map(|number| format!("./{number}")));
+    for path in &paths {
+        fs::write(first.path().join(path), "data").unwrap();
+    }
+    let arguments = Vec::from_iter(["rm", "-f"].into_iter().chain(paths.iter().map(|it| &**it)));
+
+    std::thread::scope(|scope| {
+        for directory in [first.path(), second.path()].repeat(2) {
+            let mut dfs = command("dfs");
+            dfs.args(&arguments).current_dir(directory);
+            scope.spawn(move || assert!(dfs.status().unwrap().success()));
+        }
+    });
+
+    assert_eq!(cluster.dfs(&["ls", "/"]).text(), "");
 }
 
 #[test]

@@ -25,14 +25,19 @@ use crate::store::TreePath;
 pub(super) const DEPTH_MAX: usize = 2048;
 
 pub fn run(written: &Path, recursive: bool, force: bool) -> Result<(), Failure> {
+    let removed = remove(written, recursive);
+    // Another program may have removed the path at the same time.
+    let examine = || written.components().as_path().symlink_metadata();
+    let is_gone = || examine().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+    if removed.is_err() && force && is_gone() { Ok(()) } else { removed }
+}
+
+fn remove(written: &Path, recursive: bool) -> Result<(), Failure> {
     // With a trailing slash, Linux would follow a link.
     let path = written.components().as_path();
     let means_directory = TreePath::root().resolve(written.as_os_str())?.means_directory();
     let failed = |error| failure(written, error);
-    let found = match path.symlink_metadata() {
-        Err(error) if force && error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        found => found.map_err(failed)?,
-    };
+    let found = path.symlink_metadata().map_err(failed)?;
 
     if !found.is_dir() && !means_directory {
         return fs::remove_file(path).map_err(failed);
