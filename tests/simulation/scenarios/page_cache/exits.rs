@@ -115,14 +115,17 @@ impl Finished {
         mounts.find(|it| !self.run.world.mount(*it).files_with_covered_stores().is_empty())
     }
 
-    /// A mount that has a claim, and is still writing.
+    /// A mount that has a claim, and is still writing. One that has finished may already have sent
+    /// the claim's release.
     fn claimant(&mut self) -> Option<Pid> {
         self.mounts.into_iter().find(|mount| {
+            let is_writing = !self.run.world.mount(*mount).files_with_covered_stores().is_empty();
             let session = self.run.world.mount(*mount).session();
-            self.run.world.nodes().map(|(_, node)| node.namespace()).all(|namespace| {
-                may_buffer(namespace, session, self.ino)
-                    && !excludes_others(namespace, session, self.ino)
-            })
+            let has_claim = self.run.world.nodes().all(|(_, node)| {
+                may_buffer(node.namespace(), session, self.ino)
+                    && !excludes_others(node.namespace(), session, self.ino)
+            });
+            is_writing && has_claim
         })
     }
 
