@@ -11,8 +11,10 @@ use super::checks::can_lose_any_node;
 use super::*;
 
 const GRACE: u64 = REVOKE_AFTER.as_nanos() as u64;
-/// How long a cluster needs to notice that a client is silent.
-const LEASE: u64 = (limits::SESSION_LEASE.as_nanos() + limits::SESSION_MARGIN.as_nanos()) as u64;
+/// A leader notices a silent client when its lease expires. If the leader fails just before that,
+/// the next one is elected within this time, and starts a new lease.
+const NOTICED_AFTER: u64 =
+    (limits::SESSION_LEASE.as_nanos() + limits::SESSION_MARGIN.as_nanos()) as u64 + 2 * SECOND;
 
 /// Spans of time, which may overlap. One that has not ended yet is last, and ends at `u64::MAX`.
 #[derive(Clone, Default)]
@@ -48,6 +50,8 @@ pub struct Downtime {
     outages: Periods,
     /// Those in which the nodes themselves could not work together.
     cluster_outages: Periods,
+    /// When each leader was elected.
+    elections: Vec<u64>,
     /// When clients exited in sight of the current leader.
     seen_exits: Vec<u64>,
     /// When other clients exited. The leader must treat them as silent.
@@ -57,7 +61,8 @@ pub struct Downtime {
 }
 
 impl Downtime {
-    pub fn on_new_leader(&mut self) {
+    pub fn on_new_leader(&mut self, now: u64) {
+        self.elections.push(now);
         self.unseen_exits.append(&mut self.seen_exits);
     }
 
@@ -81,7 +86,14 @@ impl Downtime {
 
     /// If the cluster has an outage before it has noticed an exit, the grace period follows that.
     fn grace_end(&self, exit: u64) -> u64 {
-        let unnoticed = self.cluster_outages.0.iter().filter(|it| it.start <= exit + LEASE);
+        let mut noticed = exit + NOTICED_AFTER;
+        for &elected in &self.elections {
+            if (exit..noticed).contains(&elected) {
+                noticed = elected + NOTICED_AFTER;
+            }
+        }
+
+        let unnoticed = self.cluster_outages.0.iter().filter(|it| it.start < noticed);
         unnoticed.map(|outage| outage.end).fold(exit, u64::max).saturating_add(GRACE)
     }
 }

@@ -268,7 +268,7 @@ impl Run {
             self.checks.check_twins(&mut self.world);
         }
         if self.checks.terms() > terms {
-            self.downtime.on_new_leader();
+            self.downtime.on_new_leader(self.world.now);
             self.on_new_leader();
         }
         self.process_notifications();
