@@ -115,18 +115,22 @@ impl Finished {
         mounts.find(|it| !self.run.world.mount(*it).files_with_covered_stores().is_empty())
     }
 
-    /// A mount that has a claim, and is still writing. One that has finished may already have sent
-    /// the claim's release.
-    fn claimant(&mut self) -> Option<Pid> {
-        self.mounts.into_iter().find(|mount| {
-            let is_writing = !self.run.world.mount(*mount).files_with_covered_stores().is_empty();
-            let session = self.run.world.mount(*mount).session();
-            let has_claim = self.run.world.nodes().all(|(_, node)| {
-                may_buffer(node.namespace(), session, self.ino)
-                    && !excludes_others(node.namespace(), session, self.ino)
-            });
-            is_writing && has_claim
+    fn has_claim(&mut self, mount: Pid) -> bool {
+        let session = self.run.world.mount(mount).session();
+        self.run.world.nodes().map(|(_, node)| node.namespace()).all(|namespace| {
+            may_buffer(namespace, session, self.ino)
+                && !excludes_others(namespace, session, self.ino)
         })
+    }
+
+    /// Pauses a mount that has a claim. Returns it, unless it had just sent the claim's release.
+    fn pause_claimant(&mut self) -> Option<Pid> {
+        let claimant = self.mounts.into_iter().find(|mount| self.has_claim(*mount))?;
+        self.run.world.network.speed.ns_per_byte = 1;
+        self.run.world.pause(claimant);
+
+        self.run.run_for(100 * MILLISECOND);
+        self.has_claim(claimant).then_some(claimant)
     }
 
     fn read_with_library(&mut self) {
@@ -197,11 +201,9 @@ fn stores_precede_whatever_follows_the_exit() {
 fn with_paused_holder(test: impl Fn(&mut Finished, Pid)) {
     for_seeds(3, |seed, _, load| {
         let mut jobs = (0..50).map(|n| Finished::new(50 * seed + n, Linux::V6_12, load));
-        let found = jobs.find_map(|mut job| Some((job.claimant()?, job)));
+        let found = jobs.find_map(|mut job| Some((job.pause_claimant()?, job)));
         let (holder, mut job) = found.expect("some job exits before its stores are written");
 
-        job.run.world.network.speed.ns_per_byte = 1;
-        job.run.world.pause(holder);
         test(&mut job, holder);
         job.check_in_the_end()
     });
