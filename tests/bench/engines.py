@@ -24,7 +24,7 @@ from pathlib import Path
 
 from arro3.core import Array, DataType, Table
 from delay import DistantHost
-from deltalake import DeltaTable, QueryBuilder, write_deltalake
+from deltalake import CommitProperties, DeltaTable, QueryBuilder, write_deltalake
 from hosts import make_scratch, make_switch, remount, rerun_isolated, run, shut_down
 from pyspark.sql import SparkSession
 from systems import Comparison
@@ -47,9 +47,11 @@ def check_rows(found: int, expected: int) -> None:
 
 
 def append_rows(table: Path, count: int) -> None:
+    # A writer can lose to every commit of the others, and by default gives up after 15.
+    patient = CommitProperties(max_commit_retries=DELTA_APPENDS)
     for row in range(count):
-        ids = Array([row], DataType.int64())
-        write_deltalake(table, Table.from_pydict({"id": ids}), mode="append")
+        data = Table.from_pydict({"id": Array([row], DataType.int64())})
+        write_deltalake(table, data, mode="append", commit_properties=patient)
 
 
 def as_postgres(program: str, *arguments: str | Path, script: str = "") -> str:
