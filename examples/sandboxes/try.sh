@@ -5,6 +5,7 @@
 # the output. Otherwise it is removed.
 #
 #     COPIES=4 try.sh /mnt/dfs/project ./solve    # four at a time, each with its number in $TRY
+#     KEEP=0 try.sh /mnt/dfs/project make test    # removes the fork in any case, as for a CI job
 #
 # Exits with the command's status, or with 125 if the sandbox itself has failed.
 set -euo pipefail
@@ -65,6 +66,7 @@ sandbox() {
 
 [[ -d ${1-} ]] || fail "usage: try.sh DIR COMMAND..., where DIR is a directory in a dfs mount"
 [[ ${COPIES:-1} =~ ^0*[1-9][0-9]*$ ]] || fail "COPIES must be a positive number"
+[[ ${KEEP:-1} == [01] ]] || fail "KEEP must be 0 or 1"
 for tool in dfs findmnt mount unshare; do
     command -v "$tool" >/dev/null || fail "$tool is not installed"
 done
@@ -116,13 +118,36 @@ try() {
 
     TRY=$number sandbox "$here" "$@" || status=$?
     diff -qr --no-dereference --exclude="all.try-????????-*" "$dir/$base" "$here" || true
-    if [[ $status == 0 ]]; then
+    if [[ $status == 0 && ${KEEP:-1} == 1 ]]; then
         echo "$here"
     else
         dfs rm -r "$here" || true
     fi
     return "$status"
 }
+
+# Terminates a process and its descendants.
+# shellcheck disable=SC2317 # It is called from a trap.
+terminate() {
+    local child children
+    children=$(cat /proc/"$1"/task/*/children 2>/dev/null) || true
+    kill "$1" 2>/dev/null || true
+    for child in $children; do terminate "$child"; done
+}
+
+# Ends all attempts, removes their forks, and exits with the status $1.
+# shellcheck disable=SC2317
+cancel() {
+    local one
+    trap '' HUP INT TERM
+    for one in $(jobs -pr); do terminate "$one"; done
+    wait
+    dfs rm -rf "$prefix.try-$id"-* || true
+    exit "$1"
+}
+trap 'cancel 129' HUP
+trap 'cancel 130' INT
+trap 'cancel 143' TERM
 
 tries=()
 for number in $(seq "${COPIES:-1}"); do

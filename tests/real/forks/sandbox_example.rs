@@ -154,6 +154,29 @@ const COPIES: &str = r#"
     unchanged; [[ $(ls | wc -l) == 4 && -z $(ls project/.snap) ]]"#;
 as_both_users!(copies_are_independent, [], COPIES);
 
+const NOTHING_IS_LEFT: &str = r#"
+    echo first | $user tee project/text; remember
+    nothing_is_left() { unchanged; [[ $(ls) == project && -z $(ls project/.snap) ]]; }
+
+    KEEP=0 exits 0 $user try.sh project rm text; nothing_is_left
+
+    # A CI runner may signal the script alone, or its whole process group.
+    job='echo $$ >~/job-$TRY; exec sleep 600'
+    for group in '' -; do
+        COPIES=2 $user setsid -w bash -c 'echo $$ >~/script; exec "$@"' - \
+            try.sh project sh -c "$job" &
+        until [[ -s ~/job-1 && -s ~/job-2 ]]; do sleep 0.05; done
+        kill -- "$group$(<~/script)"
+        status=0; wait $! || status=$?; [[ $status == 143 ]]
+
+        nothing_is_left
+        for pid in $(cat ~/job-?); do
+            while grep -qs '^State:.[RSD]' /proc/$pid/status; do sleep 0.05; done
+        done
+        rm ~/job-?
+    done"#;
+as_both_users!(canceled_and_discarded_jobs_leave_nothing, [], NOTHING_IS_LEFT);
+
 const SURROUNDINGS: &str = r#"
     printf '#!/bin/sh\nprintf "<%%s>" "$@"\n' | $user tee project/show; chmod +x project/show
     $user mkdir project/sub; $user ln -s project link; remember
