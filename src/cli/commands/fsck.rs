@@ -153,7 +153,7 @@ pub fn verdict(report: &Report) -> Result<(), Failure> {
             let names = report.lost_files.len();
             format!(
                 "fsck: file data is lost ({names} paths, {} unlinked files): no live node holds \
-                 it; bring back any disconnected nodes, or remove the files",
+                 it; bring back disconnected nodes, or remove the files and evict silent mounts",
                 report.lost_orphans
             )
         } else if let [flaw] = &report.flaws[..]
