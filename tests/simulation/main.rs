@@ -48,7 +48,7 @@ const SWEEP_SEEDS: u64 = 64;
 /// Seeds of [`Plan::realistic`] that once found a bug.
 const REALISTIC_REGRESSION_SEEDS: &[u64] = &[
     1018, 1061, 1105, 2070, 5477, 5857, 5974, 6977, 101617, 101643, 200514, 202612, 202679, 204694,
-    951739402,
+    87301281, 951739402,
 ];
 /// Seeds of [`Plan::basic`] that once found a bug.
 const REGRESSION_SEEDS: &[u64] = &[

@@ -361,6 +361,37 @@ mod tests {
     }
 
     #[test]
+    fn upload_retries_failed_node_while_another_is_silent() {
+        let mut io = io();
+        let mut chunks = Chunks::new(0);
+        let chunk = new_chunk(Bytes::from_static(b"bytes"));
+        chunks.upload(&mut io, CALL, vec![chunk], Replicas::default());
+        let stored = contacted_nodes(&mut io)[1];
+        let (ticket, Waiter::Upload(id)) = io.unanswered().remove(1) else { panic!("no upload") };
+        io.take_waiter(ticket);
+        chunks.on_upload_reply(&mut io, id, ticket, Ok(Response::Receipt { node: stored }));
+        let await_hedge = |io: &mut Io, chunks: &mut Chunks| {
+            for _ in 0..20 {
+                io.now = io.now + limits::ATTEMPT_TIMEOUT / 2;
+                chunks.on_upload_timer(io, id);
+                if let [_, (ticket, _)] = io.unanswered()[..] {
+                    io.take_waiter(ticket);
+                    return ticket;
+                }
+            }
+            panic!("the upload waits only for the silent node");
+        };
+
+        let ticket = await_hedge(&mut io, &mut chunks);
+        let third = contacted_nodes(&mut io)[0];
+        chunks.on_upload_reply(&mut io, id, ticket, Err(Status::StaleMap));
+        let ticket = await_hedge(&mut io, &mut chunks);
+        chunks.on_upload_reply(&mut io, id, ticket, Ok(Response::Receipt { node: third }));
+
+        assert!(matches!(chunks.poll(), Some(Transfer::Uploaded(Uploaded { result: Ok(_), .. }))));
+    }
+
+    #[test]
     fn refused_upload_blocks_new_uploads() {
         let mut io = io_with(2);
         let mut chunks = Chunks::new(0);

@@ -428,7 +428,10 @@ impl Uploads {
         if io.now >= upload.deadline {
             return self.end(io, loads, id, Outcome::Failed(Status::Unavailable));
         }
-        if upload.pending.is_empty() && io.now >= upload.retry_at {
+        // A request to a silent node stays pending until it times out, which must not keep the
+        // nodes that have failed from being tried again.
+        let is_stuck = upload.any_failed && loads.count_progressing(io, upload.attempts()) == 0;
+        if (upload.pending.is_empty() || is_stuck) && io.now >= upload.retry_at {
             // Deleted files count as free shortly before their chunks are removed, so fail with
             // `NoSpace` only if the nodes stay full for a while. Wait longer during an outage, but
             // fail before the deadline turns the error into a timeout.
@@ -444,7 +447,7 @@ impl Uploads {
                 return self.end(io, loads, id, Outcome::Failed(Status::NoSpace));
             }
             // Every node was tried. Start a new round after a backoff delay.
-            upload.tried.clear();
+            upload.tried = upload.attempts().map(|sent| sent.node).collect();
             upload.full.clear();
             upload.any_failed = false;
             upload.rounds += 1;
