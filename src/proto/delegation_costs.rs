@@ -20,6 +20,10 @@ pub const WRITE_RECALL: usize = 7 * CHANGE;
 /// commit, or for its lock, and mounts drop the file's pages at the next grant.
 pub const FILE_RECALL: usize = 16 * CHANGE;
 
+/// The same, if nothing cached is lost, because the other session only reads or locks the file. The
+/// holder pays for the request and the return, and the other session waits about as long.
+pub const LIGHT_RECALL: usize = 4 * CHANGE;
+
 /// A read delegation on a file that is being changed. A lookup and an open must pay for it, because
 /// a mount decides at the open whether a descriptor ever uses the page cache.
 pub const BUSY_FILE: usize = 2;

@@ -121,7 +121,7 @@ impl Cluster {
         if returns_write {
             self.revocations.await_write_return(id, ino);
             if self.io.config.writeback && !self.cache.delegated_dirs.contains(ino) {
-                self.policy.on_file_recalled(self.io.now, ino);
+                self.policy.on_file_recalled(self.io.now, ino, keep);
             }
         }
     }

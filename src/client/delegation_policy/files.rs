@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::delegation_costs::{CHANGE, FILE_RECALL};
+use dfs_proto::internal::delegation_costs::{CHANGE, FILE_RECALL, LIGHT_RECALL};
 use dfs_proto::time::Time;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{Delegation, InodeId};
 
 use super::price::Price;
 
@@ -34,8 +34,9 @@ impl FileAccounts {
         self.renew(now, file).on_refused();
     }
 
-    pub(super) fn on_recalled(&mut self, now: Time, file: InodeId) {
-        self.renew(now, file).settle(FILE_RECALL);
+    pub(super) fn on_recalled(&mut self, now: Time, file: InodeId, keep: Delegation) {
+        let cost = if keep.contains(Delegation::READ) { LIGHT_RECALL } else { FILE_RECALL };
+        self.renew(now, file).settle(cost);
     }
 
     pub(super) fn forget(&mut self, file: InodeId) {

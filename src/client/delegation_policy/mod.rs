@@ -16,7 +16,7 @@ mod sync_points;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
+use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Timestamp};
 
 pub(crate) use self::accounts::DirectoryEvent;
 use self::price::WINDOW;
@@ -98,8 +98,8 @@ impl DelegationPolicy {
         self.files.forget(file);
     }
 
-    pub(crate) fn on_file_recalled(&mut self, now: Time, file: InodeId) {
-        self.files.on_recalled(now, file);
+    pub(crate) fn on_file_recalled(&mut self, now: Time, file: InodeId, keep: Delegation) {
+        self.files.on_recalled(now, file, keep);
     }
 }
 

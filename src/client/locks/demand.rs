@@ -1,6 +1,6 @@
 //! Decides when a file's shared locks are worth a lock delegation, by its [`Price`].
 
-use dfs_proto::internal::delegation_costs::{CHANGE, FILE_RECALL};
+use dfs_proto::internal::delegation_costs::{CHANGE, FILE_RECALL, LIGHT_RECALL};
 use dfs_proto::time::Time;
 
 use crate::delegation_policy::price::Price;
@@ -40,7 +40,7 @@ impl Demand {
     pub(super) fn deactivate(&mut self) -> bool {
         if self.is_active {
             // Most unused delegations were refused, because a writer still had its lock.
-            self.price.settle(if self.price.has_saved() { FILE_RECALL } else { 4 * CHANGE });
+            self.price.settle(if self.price.has_saved() { FILE_RECALL } else { LIGHT_RECALL });
         }
         self.price.restart();
         std::mem::take(&mut self.is_active)

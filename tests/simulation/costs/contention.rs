@@ -57,7 +57,7 @@ fn former_writer_caches_a_missing_name_between_changes() {
 #[test]
 fn log_is_buffered_between_occasional_stats() {
     const ROUNDS: u64 = 20;
-    for period in [45, 64, 80, 100, 140] {
+    for period in [10, 14, 20, 45, 64, 80, 100, 140] {
         let mut cluster = Cluster::new(28, 3);
         let [writer, watcher] = std::array::from_fn(|_| cluster.writeback_client());
         let (ino, _) = cluster.create(writer);
@@ -71,6 +71,6 @@ fn log_is_buffered_between_occasional_stats() {
             }
         }
         let (requests, _) = cluster.requests_since(writer, before);
-        assert!(requests <= 15 * ROUNDS, "{requests} requests with a stat every {period} lines");
+        assert!(requests <= 6 * ROUNDS, "{requests} requests with a stat every {period} lines");
     }
 }
