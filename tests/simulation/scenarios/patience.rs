@@ -350,7 +350,7 @@ fn only_a_call_that_would_fit_waits_for_a_silent_clients_space() {
 
 /// A client cannot tell killed nodes from a firewall that rejects its connections.
 #[test]
-fn calls_fail_quickly_once_the_cluster_is_gone() {
+fn calls_time_out_together_once_the_cluster_is_gone() {
     for are_connections_refused in [false, true] {
         let mut scene = Scene::new(1);
         let Scene { holder, file, .. } = scene;
