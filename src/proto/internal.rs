@@ -7,7 +7,6 @@ use bytes::Bytes;
 pub use crate::cluster::locality::{
     LOCALITY_SINCE, displaced_target, order_with_local, split_receipts,
 };
-pub use crate::counts::decrement;
 pub use crate::fsck::paths::temporary_files;
 pub use crate::id_map::{IdHasher, IdMap};
 pub use crate::machine::MachineKey;
@@ -18,6 +17,7 @@ pub use crate::posix::xattr_rules::{
     replace_presence,
 };
 pub use crate::sharing_bug::SharingBug;
+pub use crate::sparse_maps::{decrement, remove_member};
 use crate::time::Time;
 pub use crate::wire::backlog::{BACKLOG_SINCE, avoidable_bytes, avoidable_bytes_in};
 pub use crate::wire::conditional_write::{

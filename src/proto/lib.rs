@@ -11,7 +11,6 @@ mod compat;
 #[doc(hidden)]
 pub mod compression;
 pub mod countdown;
-mod counts;
 mod delegation_costs;
 pub mod fsck;
 pub mod health;
@@ -28,6 +27,7 @@ pub mod peers;
 pub mod posix;
 pub mod random;
 mod sharing_bug;
+mod sparse_maps;
 pub mod status;
 pub mod time;
 pub mod types;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::internal::remove_member;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::Query;
 
@@ -93,7 +94,7 @@ impl Waits {
     pub(crate) fn remove(&mut self, call: CallId) {
         let Some(wait) = self.calls.remove(&call) else { return };
         for ino in wait.files.into_keys() {
-            self.remove_from_index(call, ino);
+            remove_member(&mut self.files, &ino, &call);
         }
     }
 
@@ -196,18 +197,9 @@ impl Waits {
                 self.calls.remove(&call);
                 ready.push(call);
             }
-            self.remove_from_index(call, ino);
+            remove_member(&mut self.files, &ino, &call);
         }
         ready
-    }
-
-    fn remove_from_index(&mut self, call: CallId, ino: InodeId) {
-        if let Some(calls) = self.files.get_mut(&ino) {
-            calls.remove(&call);
-            if calls.is_empty() {
-                self.files.remove(&ino);
-            }
-        }
     }
 
     /// Asserts that both indexes agree, and that no call waits for a clean file.

@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use dfs_proto::internal::remove_member;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{AllocateMode, SetAttributes};
 
@@ -421,11 +422,7 @@ impl Twins {
     /// Removes a released handle. The kernel releases one only after all its mappings are gone.
     fn close(&mut self, handle: Handle) {
         let Some(WritableFile { ino, mode, .. }) = self.writable.remove(&handle) else { return };
-        let Some(handles) = self.files.get_mut(&ino) else { return };
-        handles.remove(&handle);
-        if handles.is_empty() {
-            self.files.remove(&ino);
-        }
+        remove_member(&mut self.files, &ino, &handle);
 
         if mode.read && !self.is_mappable(ino) {
             self.used.remove(&ino);

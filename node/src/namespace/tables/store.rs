@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
+use dfs_proto::internal::remove_member;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
@@ -326,14 +327,9 @@ impl Store {
     }
 
     fn unindex_writer(&mut self, ino: InodeId, old: Option<Writer>) {
-        let Some(Writer { session, .. }) = old else { return };
-        old.into_iter().for_each(|old| self.remove_quota_writer(old));
-        if let Some(delegated_inodes) = self.delegated_inodes.get_mut(&session) {
-            delegated_inodes.remove(&ino);
-            if delegated_inodes.is_empty() {
-                self.delegated_inodes.remove(&session);
-            }
-        }
+        let Some(old) = old else { return };
+        self.remove_quota_writer(old);
+        remove_member(&mut self.delegated_inodes, &old.session, &ino);
     }
 
     /// Updates the indexes after a change of the inode.

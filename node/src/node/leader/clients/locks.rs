@@ -18,6 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use dfs_proto::internal::remove_member;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockOwner, LockRange};
 use dfs_proto::status::Status;
@@ -405,13 +406,8 @@ impl LockQueues {
         queue.retain(keep);
         self.count -= before - queue.len();
         for owner in removed {
-            if !queue.iter().any(|waiter| waiter.owner == owner)
-                && let Some(inos) = self.by_owner.get_mut(&owner)
-            {
-                inos.remove(&ino);
-                if inos.is_empty() {
-                    self.by_owner.remove(&owner);
-                }
+            if !queue.iter().any(|waiter| waiter.owner == owner) {
+                remove_member(&mut self.by_owner, &owner, &ino);
             }
         }
         if queue.is_empty() {
