@@ -171,9 +171,9 @@ fn only_a_copied_result_regains_its_replicas() {
     let recipe = example("src/doc/guides/storage.md", "### One replica for intermediate files");
 
     shell(mount.path(), &format!("set -e\n{recipe}"));
-    assert_eq!(cluster.holders("/work/step/part").len(), 1);
+    assert_eq!(cluster.holders("/temp/step/part").len(), 1);
     assert_eq!(cluster.holders("/results/summary.csv").len(), 2);
 
-    shell(mount.path(), "mv work/step/part results/ && sync results");
+    shell(mount.path(), "mv temp/step/part results/ && sync results");
     assert_eq!(cluster.holders("/results/part").len(), 1);
 }

@@ -21,9 +21,9 @@ pub enum Race {
     /// A page was dropped and requested again after a writer had updated it, but before the write
     /// was queued.
     RereadPage,
-    /// A writeback zeroed the bytes that a cached write had placed beyond the size, before the write
-    /// was sent. Reported as "fuse: update i_size before unlocking the EOF folio in write-through
-    /// writes".
+    /// A writeback zeroed the bytes that a cached write had placed beyond the size, before the
+    /// write was sent. Reported as "fuse: update i_size before unlocking the EOF folio in
+    /// write-through writes".
     ZeroedWrite,
     /// A reply that cannot be superseded, other than to a truncation, lowered the size.
     RevertedSize,
