@@ -160,7 +160,9 @@ fn overlapping_outages_count_once_and_only_within_the_span() {
 #[test]
 fn only_a_grace_period_after_a_cluster_outage_exceeds_the_timeout() {
     let excuse = |outage: Range<u64>, is_of_cluster: bool, exit: Option<u64>| {
-        let outages = Periods(Vec::from([outage.start * SECOND..outage.end * SECOND]));
+        let mut outages = Periods::default();
+        outages.set(outage.start * SECOND, true);
+        outages.set(outage.end * SECOND, false);
         let cluster_outages = if is_of_cluster { outages.clone() } else { Periods::default() };
         let unseen_exits = Vec::from_iter(exit.map(|at| at * SECOND));
         let downtime = Downtime { outages, cluster_outages, unseen_exits, ..Downtime::default() };
