@@ -1,8 +1,9 @@
-//! Fetches chunk data from replica holders and verifies it against the hash. Each holder is tried
-//! at most once, the nearest first, and calls that need the same data share one fetch.
+//! Fetches chunk data from replica holders and verifies it against the hash. The nearest holder is
+//! tried first, and calls that need the same data share one fetch.
 //!
 //! A fetch waits as long as its holder keeps replying to any request of this client. If the holder
 //! goes quiet, the fetch sends a hedged request to the next one without canceling the first.
+//! While it waits, it returns to holders whose requests failed without a reply.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -61,7 +62,10 @@ struct Fetch {
     total: u64,
     range: ByteRange,
     holders: Vec<NodeId>,
+    /// The holders that have replied or still may.
     tried: BTreeSet<NodeId>,
+    /// The holders whose request has failed without a reply.
+    unanswered: BTreeSet<NodeId>,
     /// Requests in flight.
     pending: BTreeMap<Ticket, Sent>,
     /// Number of replies that are being verified.
@@ -136,6 +140,7 @@ impl Fetches {
             range,
             holders: location.holders.clone(),
             tried: BTreeSet::new(),
+            unanswered: BTreeSet::new(),
             pending: BTreeMap::new(),
             verifying: 0,
             definitive: true,
@@ -231,6 +236,8 @@ impl Fetches {
             _ => {
                 loads.mark_unresponsive(io, sent.node);
                 fetch.definitive = false;
+                fetch.tried.remove(&sent.node);
+                fetch.unanswered.insert(sent.node);
             }
         }
         self.advance(io, loads, id);
@@ -303,14 +310,8 @@ impl Fetches {
             Ok((offset, bytes)) => (offset, Ok(bytes)),
             Err(status) => (fetch.range.offset, Err(status)),
         };
-        let hash = fetch.hash;
-        let calls = fetch.calls.into_iter();
-        self.finished.extend(calls.map(|call| Fetched {
-            call,
-            hash,
-            offset,
-            result: result.clone(),
-        }));
+        let fetched = |call| Fetched { call, hash: fetch.hash, offset, result: result.clone() };
+        self.finished.extend(fetch.calls.into_iter().map(fetched));
     }
 
     pub(super) fn clear_all(&mut self, io: &mut Io, loads: &mut NodeLoads) {
@@ -360,7 +361,9 @@ impl Fetch {
         let mut has_unknown_holder = false;
         for node in self.holders.iter().copied().filter(|node| !self.tried.contains(node)) {
             has_unknown_holder |= io.map.as_ref().is_none_or(|map| map.member(node).is_none());
-            if io.peer(node).is_some() {
+            // With nothing pending, the fetch fails instead, and its calls retry with a new layout.
+            let may_retry = !self.pending.is_empty() && !loads.is_unresponsive(io.now, node);
+            if io.peer(node).is_some() && (may_retry || !self.unanswered.contains(&node)) {
                 let is_avoided = loads.is_unresponsive(io.now, node) || loads.is_slow(io.now, node);
                 let rank = (
                     is_avoided,

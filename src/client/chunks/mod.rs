@@ -531,6 +531,34 @@ mod tests {
     }
 
     #[test]
+    fn fetch_retries_disconnected_holder_while_another_is_silent() {
+        let mut io = io();
+        let mut chunks = Chunks::new(0);
+        let bytes = Bytes::from_static(b"bytes");
+        let (hash, holders) = (ChunkHash::of(&bytes), vec![NodeId(1), NodeId(3)]);
+        let location = ChunkLocation { hash, length: 5, upload_id: UPLOAD, holders };
+        let range = ByteRange { offset: 0, length: 5 };
+        chunks.fetch(&mut io, Some(CALL), &location, &[range]);
+        let (mut ticket, Waiter::Fetch(id)) = io.unanswered().remove(0) else { panic!("no fetch") };
+
+        for _ in 0..3 {
+            io.take_waiter(ticket);
+            chunks.on_fetch_failure(&mut io, id, ticket, Status::Disconnected);
+            assert_eq!(io.unanswered().len(), 1, "a retry follows a delay");
+            io.now = io.now + 2 * limits::ATTEMPT_TIMEOUT;
+            chunks.on_fetch_timer(&mut io, id);
+            let [_, (retry, _)] = io.unanswered()[..] else { panic!("there is no retry") };
+            ticket = retry;
+        }
+
+        io.take_waiter(ticket);
+        chunks.on_fetch_failure(&mut io, id, ticket, Status::UnknownChunk);
+        io.now = io.now + 2 * limits::ATTEMPT_TIMEOUT;
+        chunks.on_fetch_timer(&mut io, id);
+        assert_eq!(io.unanswered().len(), 1, "a refusal is final");
+    }
+
+    #[test]
     fn fetch_tries_each_holder_in_turn() {
         let mut io = io();
         let mut chunks = Chunks::new(0);

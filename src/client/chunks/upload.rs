@@ -88,6 +88,8 @@ struct Attempt {
     sent: Sent,
     /// Whether the request contains only the hash.
     hash_only: bool,
+    /// The value of [`Upload::rounds`] when the request was sent.
+    round: u32,
 }
 
 /// How an upload ends.
@@ -405,11 +407,11 @@ impl Uploads {
                 upload.send(io, loads, id, node);
             }
         }
-        // Give slow nodes more time, but only in the first round. An upload that keeps being
-        // refused must time out even if the nodes reply to other requests.
-        if upload.rounds == 0 {
-            upload.deadline = upload.deadline.max(io.extend_timeouts(upload.pending.keys()));
-        }
+        // Give slow nodes more time, but only for requests of the first round. An upload that keeps
+        // being refused must time out even if the nodes reply to other requests.
+        let first_round = upload.pending.iter().filter(|(_, attempt)| attempt.round == 0);
+        let extended = io.extend_timeouts(first_round.map(|(ticket, _)| ticket));
+        upload.deadline = upload.deadline.max(extended);
         // A file may ask for more replicas (`needed`) than the cluster's default, but space is
         // guaranteed only for the default. Settle for `required` replicas if the nodes are full or
         // late. Background repair adds the rest later.
@@ -710,7 +712,7 @@ impl Upload {
             if self.is_small { TransferKind::SmallUpload } else { TransferKind::LargeUpload };
         let sent = loads.add(io, node, self.bytes.len() as u64, kind);
         let ticket = io.send_on(sent.channel, &peer, request, payload, timeout, Waiter::Upload(id));
-        self.pending.insert(ticket, Attempt { epoch, sent, hash_only });
+        self.pending.insert(ticket, Attempt { epoch, sent, hash_only, round: self.rounds });
     }
 }
 

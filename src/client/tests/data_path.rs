@@ -395,16 +395,20 @@ pub(super) fn wait_slowly(
     interval: Duration,
     tokens: &[u64],
 ) -> Vec<Result<Reply, Status>> {
+    // The other replies must arrive before their attempts time out.
+    let steps = interval.div_duration_f32(limits::ATTEMPT_TIMEOUT) as u32 + 1;
     let mut chunks = Vec::new();
     world.drain();
     while !tokens.iter().all(|token| world.done.contains_key(token)) {
-        world.run_for(interval);
-        for (link, frame) in world.held_replies.replace(Vec::new()).unwrap() {
-            let is_chunk = matches!(
-                frame.body,
-                Body::Response(Ok(Response::Receipt { .. } | Response::Bytes { .. }))
-            );
-            if is_chunk { chunks.push((link, frame)) } else { world.deliver(link, frame) }
+        for _ in 0..steps {
+            world.run_for(interval / steps);
+            for (link, frame) in world.held_replies.replace(Vec::new()).unwrap() {
+                let is_chunk = matches!(
+                    frame.body,
+                    Body::Response(Ok(Response::Receipt { .. } | Response::Bytes { .. }))
+                );
+                if is_chunk { chunks.push((link, frame)) } else { world.deliver(link, frame) }
+            }
         }
         if !chunks.is_empty() {
             let (link, frame) = chunks.remove(0);
@@ -437,6 +441,41 @@ fn transfers_do_not_time_out_on_slow_link() {
         assert!(matches!(&result, Ok(Reply::Bytes(read)) if read == expected), "slot {slot}");
     }
     assert!(world.now.since(started) > limits::OP_TIMEOUT);
+}
+
+#[test]
+fn uploads_do_not_time_out_on_slow_link_while_a_node_is_down() {
+    let mut world = World::new();
+    world.kill(2);
+    world.held_replies = Some(Vec::new());
+    let started = world.now;
+
+    let write = world.submit(write_to(INO, WriteAt::Offset(0), random_bytes(16 << 20, 1)));
+    wait_slowly(&mut world, 3 * limits::ATTEMPT_TIMEOUT, &[write]).remove(0).unwrap();
+
+    assert!(world.now.since(started) > limits::OP_TIMEOUT);
+}
+
+#[test]
+fn read_returns_to_disconnected_holder_while_the_other_is_silent() {
+    let mut world = World::new();
+    world.nodes[0].full = true;
+    let bytes = random_bytes(1 << 20, 1);
+    world.write(WriteAt::Offset(0), &bytes).unwrap();
+    world.core.calls.data.chunks.cache = ChunkCache::new(0);
+    let replicas = world.nodes[1].chunks.clone();
+    world.kill(1);
+    world.nodes[2].unresponsive = true;
+    let started = world.now;
+
+    let range = ByteRange { offset: 0, length: 1 << 20 };
+    let read = world.submit(Call::Read { ino: INO, range });
+    world.drain();
+    world.run_for(2 * limits::ATTEMPT_TIMEOUT);
+    world.nodes[1] = Node { chunks: replicas, ..Node::default() };
+
+    assert!(matches!(world.wait(read), Ok(Reply::Bytes(read)) if read == bytes));
+    assert!(world.now.since(started) < 5 * limits::ATTEMPT_TIMEOUT);
 }
 
 #[test]
