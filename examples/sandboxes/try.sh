@@ -130,7 +130,7 @@ try() {
 # shellcheck disable=SC2317 # It is called from a trap.
 terminate() {
     local child children
-    children=$(cat /proc/"$1"/task/*/children 2>/dev/null) || true
+    children=$(grep -ls "^PPid:[[:space:]]*$1\$" /proc/[0-9]*/status | cut -d/ -f3) || true
     kill "$1" 2>/dev/null || true
     for child in $children; do terminate "$child"; done
 }
