@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs examples/deploy/kubernetes.yaml in the cluster that kubectl reaches, and restarts and drains
 # its nodes one after the other, each as soon as Kubernetes allows it: nothing may be lost. Needs
-# three machines that have the images dfs:0.7.0 and busybox:1.36, and no namespace `dfs` yet.
+# three machines that have the images dfs:0.8.0 and busybox:1.36, and no namespace `dfs` yet.
 # Usage: tests/kubernetes.sh [PROGRAM_DFS]
 set -euo pipefail
 fail() { echo "FAILED: $*" >&2; exit 1; }

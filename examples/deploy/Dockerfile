@@ -1,7 +1,7 @@
 # The image contains only the static binaries: dfs, dfs-node, dfs-mount and dfs-csi. Build them
 # first, and push the image to a registry that your machines can reach:
-#   examples/deploy/package/build && docker build -t dfs:0.7.0 -f examples/deploy/Dockerfile .
-#   docker tag dfs:0.7.0 REGISTRY/dfs:0.7.0 && docker push REGISTRY/dfs:0.7.0
+#   examples/deploy/package/build && docker build -t dfs:0.8.0 -f examples/deploy/Dockerfile .
+#   docker tag dfs:0.8.0 REGISTRY/dfs:0.8.0 && docker push REGISTRY/dfs:0.8.0
 FROM scratch
 COPY target/package/tree/usr/bin/ target/package/csi/ /usr/bin/
 ENV PATH=/usr/bin

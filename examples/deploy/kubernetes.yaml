@@ -103,7 +103,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: node
-          image: dfs:0.7.0
+          image: dfs:0.8.0
           env:
             - name: POD
               valueFrom:
@@ -228,7 +228,7 @@ spec:
               mountPath: /var/lib/dfs
       containers:
         - name: mount
-          image: dfs:0.7.0
+          image: dfs:0.8.0
           command: [dfs-mount]
           env:
             # Lets a mount recognize the node on its machine.

@@ -61,7 +61,7 @@ build_images() {
     # Unlike the packaged programs, development builds are linked dynamically.
     copy_libraries $context/libraries "$DFS_BIN"/dfs{,-node,-mount,-csi}
     { cat examples/deploy/Dockerfile && echo 'COPY libraries/ /'; } >$context/Dockerfile
-    "${buildah[@]}" build --quiet --tag docker-archive:/run/cluster/dfs.tar:dfs:0.7.0 $context
+    "${buildah[@]}" build --quiet --tag docker-archive:/run/cluster/dfs.tar:dfs:0.8.0 $context
 
     cp "$(command -v busybox)" $context/busybox/bin
     copy_libraries $context/busybox $context/busybox/bin/busybox

@@ -219,7 +219,7 @@ class Objects(unittest.TestCase):
             ("--set-string=nodes.count=4", "'replicas': 4"),
             ("--set-json=nodes.cpu=0.5", "'cpu': '0.5'"),
             ("--set-json=image.tag=20260101", "'dfs:20260101'"),
-            ("--set=image.digest=sha256:ab", "'dfs:0.7.0@sha256:ab'"),
+            ("--set=image.digest=sha256:ab", "'dfs:0.8.0@sha256:ab'"),
             ("--set=imagePullSecrets={a}", "[{'name': 'a'}]"),
             ("--set=nodeSelector.fast=true", "'fast': 'true'"),
             ("--set=mount.options=idmap", "max_replicas=2,idmap'"),

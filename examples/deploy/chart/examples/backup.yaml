@@ -30,7 +30,7 @@ spec:
           automountServiceAccountToken: false
           containers:
             - name: save
-              image: dfs:0.7.0
+              image: dfs:0.8.0
               command: [dfs, "--nodes=dfs-0.dfs,dfs-1.dfs,dfs-2.dfs", --secret-file=/etc/dfs/secret]
               args: [save, /backup/dfs, --keep=6, --every=10m]
               volumeMounts:

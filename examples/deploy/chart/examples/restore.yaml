@@ -10,7 +10,7 @@ spec:
   automountServiceAccountToken: false
   containers:
     - name: restore
-      image: dfs:0.7.0
+      image: dfs:0.8.0
       command: [dfs, "--nodes=dfs-0.dfs,dfs-1.dfs,dfs-2.dfs", --secret-file=/etc/dfs/secret]
       args: [restore, /backup/dfs]
       volumeMounts:
