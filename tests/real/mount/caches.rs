@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant, SystemTime};
 
+use dfs_proto::limits::RECALL_WAIT_MAX;
 use dfs_test_support::mapping::{MapMode, Mapping};
 use dfs_test_support::posix::{self, flock, rename2};
 use dfs_test_support::{
@@ -369,6 +370,17 @@ fn mapping_sees_remote_write_and_msync() {
         OpenOptions::new().read(true).write(true).open(mount.path().join(name)).unwrap()
     };
     let byte = |mapping: &Mapping, offset| mapping.load(offset, 1).unwrap()[0];
+    // A recall waits only so long for the reader's kernel to drop its pages. If the change took
+    // longer, only a lock guarantees that the mapping shows it.
+    let change_for = |reader: &File, change: &dyn Fn()| {
+        let started = Instant::now();
+        change();
+        if started.elapsed() >= RECALL_WAIT_MAX {
+            flock(reader, libc::LOCK_SH).unwrap();
+            flock(reader, libc::LOCK_UN).unwrap();
+        }
+    };
+
     for round in 1..=20u8 {
         let name = format!("m{round}");
         fs::write(a.path().join(&name), vec![0; length]).unwrap();
@@ -377,12 +389,14 @@ fn mapping_sees_remote_write_and_msync() {
         let map_a = Mapping::new(&file_a, length, MapMode::SharedWrite).unwrap();
         let map_b = Mapping::new(&file_b, length, MapMode::SharedRead).unwrap();
         assert_eq!(byte(&map_b, 5000), 0);
-        map_a.store(5000, &[round]).unwrap();
-        map_a.sync().unwrap();
+        change_for(&file_b, &|| {
+            map_a.store(5000, &[round]).unwrap();
+            map_a.sync().unwrap();
+        });
         assert_eq!(byte(&map_b, 5000), round, "after msync");
-        file_a.write_all_at(&[round + 100], 5001).unwrap();
+        change_for(&file_b, &|| file_a.write_all_at(&[round + 100], 5001).unwrap());
         assert_eq!(byte(&map_b, 5001), round + 100, "after write");
-        file_b.write_all_at(&[round], 5002).unwrap();
+        change_for(&file_a, &|| file_b.write_all_at(&[round], 5002).unwrap());
         assert_eq!(byte(&map_a, 5002), round, "in the reverse direction");
     }
     // Sustained contention suspends delegations. Pages are then invalidated asynchronously after
