@@ -13,7 +13,6 @@ use dfs_test_support::{Cluster, KillOnDrop, Mount, TempDir, require, with_privat
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// SQLite flushes the whole mount, so it comes first.
 const PROGRAMS: [&str; 4] = ["Service", "Mirror", "Trainer", "Worker"];
-/// A busy machine can commit a program's changes before the fault, which is then repeated.
 const FAULTS_MAX: usize = 10;
 /// git uses several directories and files, each of which may fail once.
 const FAILURES_MAX: usize = 10;
@@ -73,31 +72,40 @@ impl Program {
     }
 }
 
-/// `lose` makes the first mount lose its buffered changes. It returns the process that replaces
-/// that mount's, if any.
-fn programs_recover(lose: fn(&Cluster, &mut Mount, &Mount) -> Option<Mount>) {
+/// Makes the first mount lose its buffered changes. Returns the process that replaces that mount's,
+/// if any.
+type Fault = fn(&Cluster, &mut Mount, &Mount) -> Option<Mount>;
+
+/// Runs the programs through one fault, and returns those that have seen no error.
+fn run_through(fault: Fault, names: &[&'static str]) -> Vec<&'static str> {
     let cluster = Cluster::start(1);
     let other = Mount::new(&cluster);
     let mut processes = vec![Mount::impatient(&cluster)];
-    let mut programs = PROGRAMS.map(|name| Program::start(name, &processes[0]));
+    let mut programs = Vec::from_iter(names.iter().map(|name| Program::start(name, &processes[0])));
 
+    for program in &mut programs {
+        assert_eq!(program.attempt(), Ok(()), "{}", program.name);
+    }
+
+    let successor = fault(&cluster, &mut processes[0], &other);
+    processes.extend(successor);
+    programs.iter_mut().for_each(|program| program.recover(&other));
+
+    programs.iter().filter(|program| !program.has_failed).map(|program| program.name).collect()
+}
+
+/// On a busy machine, a program's changes may be committed before the fault, which is then
+/// repeated. That takes a new cluster: once another mount has read a directory, the writer no
+/// longer buffers its changes there.
+fn programs_recover(fault: Fault) {
+    let mut unaffected = PROGRAMS.to_vec();
     for _ in 0..FAULTS_MAX {
-        // The programs that have yet to notice a loss make their changes last.
-        programs.sort_by_key(|program| !program.has_failed);
-        for program in &mut programs {
-            let result = program.attempt();
-            assert!(result.is_ok() || program.attempts > 1, "{}: {result:?}", program.name);
-        }
-
-        let successor = lose(&cluster, processes.last_mut().unwrap(), &other);
-        processes.extend(successor);
-        programs.iter_mut().for_each(|program| program.recover(&other));
-
-        if programs.iter().all(|program| program.has_failed) {
+        unaffected = run_through(fault, &unaffected);
+        if unaffected.is_empty() {
             return;
         }
     }
-    panic!("a program has never noticed a loss");
+    panic!("{unaffected:?} never noticed a loss");
 }
 
 /// Stops the mount while `end_session` runs.
