@@ -261,7 +261,11 @@ impl Run<'_> {
             .collect();
         let (excess, fitting) = files.split_last().unwrap();
         as_user(OWNER, || {
-            fitting.iter().for_each(|file| fs::write(file, &data).unwrap());
+            for file in fitting {
+                let result = fs::write(file, &data);
+                let quota = || self.client.quota(tree.path.as_bytes());
+                assert!(result.is_ok(), "{file:?}: {result:?}; {usage:?}, and now {:?}", quota());
+            }
             assert_eq!(errno(fs::write(excess, &data)), libc::EDQUOT);
             files
                 .iter()
