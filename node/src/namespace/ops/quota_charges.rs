@@ -109,6 +109,11 @@ impl Namespace {
             && !self.is_directory(ino)
     }
 
+    /// The unlinked files that count against the quota.
+    pub(crate) fn charged_orphans(&self, quota: InodeId) -> impl Iterator<Item = InodeId> {
+        self.store.hidden_inodes(quota).filter(|ino| self.quota_of_removed(*ino).is_some())
+    }
+
     /// Counts an unlinked file against its quota until it is freed.
     pub(in crate::namespace) fn charge_orphan(&mut self, ino: InodeId) {
         if let Some((quota, _)) = self.store.orphan_quota(ino)

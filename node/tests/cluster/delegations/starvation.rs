@@ -55,6 +55,31 @@ fn lock_file_delays_quota_error_only_if_its_space_suffices() {
 }
 
 #[test]
+fn other_garbage_does_not_cause_an_early_quota_error() {
+    let (mut leader, parent) = with_quota(1 << 19);
+    for session in 100..104 {
+        // The leader keeps only so many results for one session.
+        leader.connect(session);
+        leader.call(session, Request::OpenSession { is_caching: false }).unwrap();
+        for _ in 0..=limits::COMMAND_VISITS_MAX / 4 {
+            leader.op(session, create("garbage", false)).unwrap();
+            leader.op(session, unlink("garbage")).unwrap();
+        }
+    }
+
+    // A write that is flushed after the unlink makes the file count again.
+    let [file, removed] =
+        ["f", "removed"].map(|text| add_entry(&mut leader, parent, text, NewKind::File));
+    leader.op(A, Op::Unlink { parent, name: name("removed") }).unwrap();
+    leader.op(A, write(removed, "1234")).unwrap();
+
+    assert_eq!(leader.op(A, allocate(file, 1 << 19)), Err(Status::FreeingSpace));
+    assert_eq!(leader.op(A, allocate(file, 1 << 20)), Err(Status::QuotaExceeded));
+    leader.advance_renewing(Duration::from_secs(2), &[A, B]);
+    leader.op(A, allocate(file, 1 << 19)).unwrap();
+}
+
+#[test]
 fn lock_directories_do_not_hide_a_shortage() {
     let mut leader = Leader::with(&[A, B]);
     let file = leader.create(A, "f", false).ino;

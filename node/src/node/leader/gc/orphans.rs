@@ -179,19 +179,18 @@ impl Orphans {
         op: &Op,
     ) -> bool {
         let quotas = lock_set::charged_quotas(namespace, op);
-        let is_charged = |ino: &InodeId| {
-            namespace.quota_of_removed(*ino).is_some_and(|quota| quotas.contains(&quota))
-        };
         let is_unused = self.unused(namespace, caching, open_files);
-        let closed = namespace.orphans().filter(|ino| !open_files.is_open(*ino));
+        let charged = quotas.iter().flat_map(|quota| namespace.charged_orphans(*quota));
+        let closed =
+            Vec::from_iter(charged.filter(|ino| !open_files.is_open(*ino)).take(VISITS_MAX));
+
         let blocks_left = quotas.iter().map(|quota| namespace.quota_blocks_left(*quota)).min();
-        let mut missing = match namespace.orphans().nth(VISITS_MAX) {
-            None => missing_blocks(namespace, op, blocks_left.unwrap_or(0)),
-            Some(_) => 0, // The orphans that are not visited may free enough.
+        let mut missing = match closed.len() {
+            VISITS_MAX => 0, // The orphans that are not visited may free enough.
+            _ => missing_blocks(namespace, op, blocks_left.unwrap_or(0)),
         };
         closed
-            .take(VISITS_MAX)
-            .filter(is_charged)
+            .into_iter()
             .chain(quotas.iter().flat_map(|quota| namespace.orphans_with_snapshots(*quota)))
             .filter(|ino| is_unused(ino) || self.grace_until.contains_key(ino))
             .any(|ino| {
