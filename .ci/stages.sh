@@ -38,8 +38,10 @@ stage_quick() {
     check quick_tier_covers_all_guarantees
 }
 
+# The tests of the simulator itself and the grids of rates take a third of the simulations' time,
+# so only `sweep` runs them.
 stage_simulation() {
-    beyond_quick_tier 'binary(simulation)'
+    beyond_quick_tier 'binary(simulation) and not test(/^injected_bugs::|::no_rates_/)'
 }
 
 stage_rest() {
@@ -48,6 +50,7 @@ stage_rest() {
 }
 
 stage_lint() {
+    renice 10 $$ >/dev/null # The stages beside it have timeouts.
     check cargo fmt --all --check
     check cargo fmt "${csi[@]}" --check
     check .ci/check-features
