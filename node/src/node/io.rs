@@ -175,7 +175,7 @@ struct Incoming {
 /// A session's control links to this node, which carry everything except chunk data.
 #[derive(Debug, Default)]
 struct SessionLink {
-    /// The link used for notices: the one on which the session last sent a request to the leader.
+    /// The link used for notices: the one that carried the session's newest request to the leader.
     /// `None` if that link is closed.
     link: Option<LinkId>,
     /// The highest request number received from the session, counting only requests meant for the

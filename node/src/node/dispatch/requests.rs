@@ -229,15 +229,17 @@ impl Node {
 
     /// Requests for the leader.
     fn on_session_request(&mut self, reply_to: ReplyTo, session: SessionId, request: Request) {
-        if matches!(request, Request::ReturnRights { .. })
-            && !self.io.is_newest_request(session, reply_to.request)
-        {
+        // An overtaken request may come from an abandoned link. If the session moved back to that
+        // link, its end would look like the exit of the client's process.
+        if self.io.is_newest_request(session, reply_to.request) {
+            self.on_session_link(session, reply_to.link, reply_to.request);
+        } else if matches!(request, Request::ReturnRights { .. }) {
             // Ignore a request to return delegations if a newer request has overtaken it: the same
             // delegations may have been granted again since. At worst, the leader later recalls
             // delegations that the session no longer has, which is harmless.
             return self.io.reply_done(reply_to);
         }
-        self.on_session_link(session, reply_to.link, reply_to.request);
+
         match request {
             Request::OpenSession { .. }
             | Request::OpenEarlySession(_)

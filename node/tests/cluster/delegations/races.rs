@@ -440,6 +440,33 @@ fn stale_return_keeps_regranted_delegation() {
     assert_eq!(leader.recalls(A).len(), 1, "the session still caches the file");
 }
 
+/// After an outage, TCP can deliver the requests and the end of an abandoned connection much later.
+/// If the client is silent by then, it must not be taken for one whose process has exited.
+#[test]
+fn late_end_of_an_abandoned_connection_is_no_exit() {
+    for has_exited in [false, true] {
+        let mut leader = Leader::with(&[A, B]);
+        let ino = leader.create(A, "x", true).ino;
+        let old = leader.links[&A];
+        let late_request = leader.last_request + 1;
+        leader.last_request = late_request;
+        leader.connect(A);
+        leader.renew(A).unwrap();
+        if has_exited {
+            leader.disconnect(A);
+        }
+
+        let body = Body::Request(renewal(1));
+        let frame = Frame { request: late_request, body, payload: Bytes::new() };
+        leader.feed(LinkEvent::Received { link: old, frame });
+        leader.feed(LinkEvent::Down { link: old, reason: Status::Disconnected, wrong_node: None });
+
+        leader.send_op(B, chmod(ino, 0o600));
+        leader.advance_renewing(2 * limits::SESSION_LEASE, &[B]);
+        assert_eq!(leader.node.namespace().writer(ino).is_none(), has_exited);
+    }
+}
+
 /// The session switches back to its older connection and returns a delegation there. If the leader
 /// ignored such returns, the session would eventually reach its delegation limit and get no new
 /// ones.
