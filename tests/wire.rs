@@ -833,6 +833,14 @@ fn a_client_closes_a_late_connection_only_once_the_next_one_works() {
     pair.until("the second request", |pair| frames(&pair.at_server).len() == 2);
     assert_eq!(downs(&pair.at_server), []);
 
-    send(&mut pair.server, ups(&pair.at_server)[0].0, Body::Response(Ok(Response::Done)));
+    // A node sends its map without moving the session.
+    let replacement = ups(&pair.at_server)[0].0;
+    send(&mut pair.server, replacement, Body::Response(Ok(Response::Map(None))));
+    pair.until("the map", |pair| frames(&pair.at_client).len() == 1);
+    send(&mut pair.client, new, Body::Request(Request::Status));
+    pair.until("the third request", |pair| frames(&pair.at_server).len() == 3);
+    assert_eq!(downs(&pair.at_server), []);
+
+    send(&mut pair.server, replacement, Body::Response(Err(Status::NotLeader.into())));
     pair.until("the close", |pair| downs(&pair.at_server).iter().any(|it| it.0 == abandoned));
 }

@@ -380,15 +380,11 @@ impl Net {
         reports.append(&mut self.reports);
     }
 
-    /// A response proves that the node has moved the session to the new connection.
+    /// Closes the parked connections to nodes that have moved the session to a new one.
     fn release_parked(&mut self) {
-        if self.parked.is_empty() {
-            return;
-        }
-
         for report in &self.reports {
             if let LinkEvent::Received { link, frame } = report
-                && matches!(frame.body, Body::Response(_))
+                && parked::has_moved_session(&frame.body)
                 && let Some(connection) =
                     self.links.get(link).and_then(|it| self.connections.get(it))
                 && connection.carries_session

@@ -5,20 +5,26 @@
 
 use std::collections::VecDeque;
 
+use dfs_proto::status::Status;
+use dfs_proto::wire::message::{Body, Failure, Response};
+
 use super::stream::Stream;
 
 /// Beyond this, the oldest is closed. It leads to a node that has left, or has been superseded.
 const PARKED_MAX: usize = 32;
+
+/// Whether the message proves that its node has moved the session to this connection. Only requests
+/// for the leader move it, and not those for the map, for example.
+pub(super) fn has_moved_session(body: &Body) -> bool {
+    let Body::Response(result) = body else { return false };
+    matches!(result, Ok(Response::Renewed { .. }) | Err(Failure { status: Status::NotLeader, .. }))
+}
 
 /// Sockets that are neither read nor written, with the addresses of their nodes.
 #[derive(Debug, Default)]
 pub(super) struct Parked(VecDeque<(String, Stream)>);
 
 impl Parked {
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
     pub fn add(&mut self, peer: String, stream: Stream) {
         stream.disable_timeouts();
         self.0.truncate(PARKED_MAX - 1);
@@ -48,6 +54,6 @@ mod tests {
         assert_eq!(parked.0.len(), PARKED_MAX);
 
         (1..=PARKED_MAX).for_each(|number| parked.release(&number.to_string()));
-        assert!(parked.is_empty());
+        assert!(parked.0.is_empty());
     }
 }
