@@ -33,11 +33,10 @@ if [[ ! -d $programs ]]; then
     # file names, and tells them apart only by modification times. So start a new one with a copy of
     # the compiled dependencies, and nothing of dfs. Cargo rebuilds those that do not fit.
     mkdir "$build/$profile" "$build/programs"
-    if [[ -d target/$profile/deps ]]; then
+    if [[ -d target/$profile/build ]]; then
         (
             cd "target/$profile"
-            find .fingerprint build deps -mindepth 1 -maxdepth 1 ! -name '*dfs*' \
-                \( -type d -o -name 'lib*' -o -name '*.d' \) \
+            find build -mindepth 1 -maxdepth 1 ! -name 'dfs*' \
                 -exec cp -a --parents -t "$build/$profile" {} +
         )
     fi

@@ -27,7 +27,7 @@ jobs:
     # .ci/run needs root, and Debian's packages, such as User-Mode Linux. This image is Debian 12
     # with cargo on PATH. Its version is fixed, because each release of Rust adds lints.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests mount file systems and create namespaces. They also wait for orphaned processes
       # to disappear, which takes an init process.
       options: --privileged --device /dev/fuse --init
@@ -98,7 +98,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     steps:
       - uses: actions/checkout@v5

@@ -236,7 +236,7 @@ mod tests {
             }
             let (key, last) = (random.below(600), random.below(600));
             assert_eq!((map.get(&key), map.len()), (model.get(&key), model.len()));
-            let after = Some(key).filter(|_| step % 8 > 0);
+            let after = (step % 8 > 0).then_some(key);
             assert!(map.after(after).eq(model.iter().filter(|(key, _)| Some(**key) > after)));
             let between = model.iter().filter(|(other, _)| (key + 1..=last).contains(other));
             assert!(map.between(key, last).rev().eq(between.rev()));

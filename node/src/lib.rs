@@ -26,5 +26,7 @@ pub mod repair;
 mod save_tasks;
 mod web_pages;
 
+use dfs_workspace_hack as _;
+
 #[cfg(test)]
 mod random_tests;

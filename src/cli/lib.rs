@@ -23,6 +23,7 @@ mod tree;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use dfs_workspace_hack as _;
 
 use crate::args::{Cli, ClusterCommand, Command};
 #[doc(hidden)] // For tests/fuzz.

@@ -115,7 +115,7 @@ impl Key {
             return None;
         }
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+        for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
             let digit = |at: usize| char::from(pair[at]).to_digit(16);
             *byte = (digit(0)? << 4 | digit(1)?) as u8;
         }

@@ -13,7 +13,7 @@ pub fn run(bytes: &[u8]) {
     let _ = parse_archive(bytes, UNCOMPRESSED_BYTES_MAX);
     let mut plain = bytes.to_vec();
     plain.resize(bytes.len().max(512), 0);
-    for (index, block) in plain.chunks_exact_mut(512).enumerate() {
+    for (index, block) in plain.as_chunks_mut::<512>().0.iter_mut().enumerate() {
         if index == 0 || block[257..].starts_with(b"ustar") {
             block[148..156].fill(b' ');
             let sum: u32 = block.iter().map(|&byte| u32::from(byte)).sum();

@@ -27,9 +27,9 @@ pub fn program(name: &str) -> PathBuf {
     }
     let mut directory = std::env::current_exe().expect("path of the executable");
     directory.pop();
-    // Test executables are in `target/PROFILE/deps`.
-    if directory.ends_with("deps") {
-        directory.pop();
+    // Test executables are in `target/PROFILE/build/PACKAGE/HASH/out`.
+    if directory.ends_with("out") {
+        directory = directory.ancestors().nth(4).expect("profile directory").to_owned();
         // Cargo builds only the tested package's binary for an integration test.
         if name != "dfs" {
             BUILT.call_once(|| build_binaries(&directory));

@@ -5,7 +5,7 @@ nextest_prefix=$PWD/target/tools/nextest
 PATH=$PATH:/usr/sbin:/sbin
 
 if ! command -v cargo >/dev/null; then
-    echo "cargo is missing: install Rust 1.88 or newer from https://rustup.rs" >&2
+    echo "cargo is missing: install Rust 1.100 or newer from https://rustup.rs" >&2
     exit 1
 fi
 

@@ -203,7 +203,7 @@ impl<'ast> Visit<'ast> for Visitor<'_> {
     /// Records types with a manual `Serialize` impl by name only. Other tests check their encoding
     /// against recorded logs and messages.
     fn visit_item_impl(&mut self, item: &'ast syn::ItemImpl) {
-        let implemented = item.trait_.as_ref().and_then(|(_, path, _)| path.segments.last());
+        let implemented = item.trait_.as_ref().and_then(|(path, _)| path.segments.last());
         if implemented.is_some_and(|ty| ty.ident == "Serialize")
             && let syn::Type::Path(path) = &*item.self_ty
             && let Some(name) = path.path.segments.last()

@@ -163,7 +163,8 @@ impl Ledger {
     pub fn load(bytes: &[u8]) -> Ledger {
         let mut ledger = Ledger::default();
         let mut damage = Vec::new();
-        for (offset, bytes) in (0..).step_by(RECORD_BYTES).zip(bytes.chunks_exact(RECORD_BYTES)) {
+        let (records, _) = bytes.as_chunks::<RECORD_BYTES>();
+        for (offset, bytes) in (0..).step_by(RECORD_BYTES).zip(records) {
             match Record::decode(bytes) {
                 Some(record) => _ = ledger.records.insert(record.key(), (offset, record)),
                 None if bytes[0] == DAMAGE_KIND => damage.push((offset, words(bytes))),

@@ -13,7 +13,7 @@ use dfs_proto::types::InodeId;
 
 use crate::fs::requests::{Handle, Reply, Request};
 
-const SWEEP_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const SWEEP_INTERVAL: Duration = Duration::from_hours(1);
 
 #[derive(Default)]
 pub(crate) struct Readers {

@@ -34,7 +34,7 @@ use nix::sys::socket::{ControlMessage, MsgFlags, getsockopt, sendmsg, sockopt};
 use nix::unistd::{Pid, geteuid};
 
 use super::abort_on_exit::open_control;
-use super::mounting::{error_message, flock, mounts, receive_descriptors};
+use super::mounting::{error_message, mounts, receive_descriptors};
 use crate::fs::handover::Predecessor;
 use crate::fuse::ledger_file::{HEADER_BYTES, LedgerFile};
 
@@ -227,7 +227,7 @@ impl Connection {
     /// Returns the token if nobody holds it.
     pub fn try_lock(&self) -> io::Result<Token> {
         let file = self.reopen()?;
-        flock(&file, libc::LOCK_EX | libc::LOCK_NB)?;
+        file.try_lock()?;
         Ok(Token(file))
     }
 

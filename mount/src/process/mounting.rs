@@ -11,7 +11,7 @@
 #![allow(clippy::disallowed_methods)] // Driver code may use the system clock.
 
 use std::ffi::{CString, OsString};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, IoSliceMut, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -260,29 +260,23 @@ fn lock_mount_point(point: &Path) -> Option<MountPointLock> {
     let directory = File::open(point).ok()?;
     let mut timeout = Timeout::new(LOCK_TIMEOUT);
     loop {
-        match flock(&directory, libc::LOCK_EX | libc::LOCK_NB) {
+        match directory.try_lock() {
             Ok(()) => return Some(MountPointLock(directory)),
-            Err(Errno::EWOULDBLOCK) if !timeout.is_over() => thread::sleep(LOCK_RETRY),
+            Err(TryLockError::WouldBlock) if !timeout.is_over() => thread::sleep(LOCK_RETRY),
             Err(_) => return None,
         }
     }
 }
 
-/// Unlocks a mount point on drop, ignoring errors. nix's `Flock` panics if unlocking fails, which
-/// would kill the process right after mounting and leave a dead mount.
+/// Unlocks a mount point on drop, ignoring errors: a panic would leave a dead mount.
 struct MountPointLock(File);
 
 impl Drop for MountPointLock {
     fn drop(&mut self) {
         // Unlock explicitly. Closing the descriptor would not release the lock if a child forked in
         // the meantime shares the descriptor.
-        let _ = flock(&self.0, libc::LOCK_UN);
+        let _ = self.0.unlock();
     }
-}
-
-pub(super) fn flock(file: &File, operation: libc::c_int) -> nix::Result<()> {
-    // SAFETY: a system call on an open descriptor.
-    Errno::result(unsafe { libc::flock(file.as_raw_fd(), operation) }).map(drop)
 }
 
 impl Mount {

@@ -161,7 +161,7 @@ pub(super) fn decode_changes(encoded: &[u8]) -> Result<Vec<Change>, Status> {
     if !encoded.len().is_multiple_of(CHANGE_BYTES) || encoded.len() / CHANGE_BYTES > 4 * NODES_MAX {
         return Err(Status::Malformed);
     }
-    let decode = |part: &[u8]| {
+    let decode = |part: &[u8; CHANGE_BYTES]| {
         let kind = match part[0] {
             1 => ChangeKind::Voter,
             2 => ChangeKind::Learner,
@@ -173,7 +173,7 @@ pub(super) fn decode_changes(encoded: &[u8]) -> Result<Vec<Change>, Status> {
         let node = NodeId(u64::from_le_bytes(id));
         if node == NodeId(0) { Err(Status::Malformed) } else { Ok(Change { node, kind }) }
     };
-    encoded.chunks_exact(CHANGE_BYTES).map(decode).collect()
+    encoded.as_chunks().0.iter().map(decode).collect()
 }
 
 /// Converts changes for the library. The library applies a single change directly, and several

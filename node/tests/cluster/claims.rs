@@ -164,7 +164,7 @@ fn two_clusters_with_files_report_conflict_until_one_is_shut_down() {
     world.run_until("all report the conflict", all_halt);
     // The conflict outlasts the first cluster's wait for its dead members.
     world.checks_invariants = false;
-    world.run(Duration::from_secs(11 * 60));
+    world.run(Duration::from_mins(11));
     assert!(all_halt(&world));
     // The restarted node's seeds lead to the second cluster.
     drain::leave(&mut world, 5);

@@ -614,7 +614,7 @@ impl Calls {
                     _ => None,
                 });
                 self.data.writeback.end_fill(read.map.ino, range.offset, committed);
-                filled = Some(read.map.ino).filter(|_| cluster.io.is_ready());
+                filled = cluster.io.is_ready().then_some(read.map.ino);
             }
             Work::Write(write) => {
                 self.data.table.write_bytes -= write.bytes_counted;

@@ -242,7 +242,7 @@ impl Writeback {
     /// memory.
     pub(crate) fn blocking_file(&self, ino: InodeId, length: usize) -> Option<(InodeId, u64)> {
         let is_full = !self.dirty.has_space(length);
-        let same_file = Some(ino).filter(|_| is_full || self.must_queue_write(ino));
+        let same_file = (is_full || self.must_queue_write(ino)).then_some(ino);
         let newest = |ino| Some((ino, self.dirty.newest_write(ino)?));
         match same_file.and_then(newest) {
             None if is_full => self.dirty.first_committable().and_then(newest),

@@ -12,7 +12,7 @@
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -101,16 +101,9 @@ pub(crate) fn check_listener(socket: &Path, connected: &impl AsFd) -> io::Result
 
 /// Takes a blocking exclusive lock on the directory, held until the result is dropped. Fails with
 /// `NotFound` if the previous holder removed the directory, even if it has been recreated.
-///
-/// Closing the file releases the lock. `nix::fcntl::Flock` is unsuitable, because it unlocks
-/// explicitly on drop and panics if that fails.
-#[expect(unsafe_code, reason = "`File::lock` requires Rust 1.89")]
 fn lock(directory: &Path) -> io::Result<File> {
     let opened = File::open(directory)?;
-    // SAFETY: flock(2) takes no pointers, and `opened` keeps the descriptor valid.
-    if unsafe { libc::flock(opened.as_raw_fd(), libc::LOCK_EX) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    opened.lock()?;
     if fs::symlink_metadata(directory)?.ino() != opened.metadata()?.ino() {
         return Err(io::ErrorKind::NotFound.into());
     }

@@ -20,7 +20,7 @@ use dfs_proto::{fsck, limits};
 
 use crate::calls::create;
 use crate::plan::{ATTRITION_SEEDS, DEPOSED_FOR, Fault, LEADER, Outage, PanicIn, Plan, Trigger};
-use crate::workloads::shared::{REGISTERS, SharedFiles, Stats, Workload};
+use crate::workloads::shared::{SharedFiles, Stats, Workload};
 use crate::workloads::subtrees::Subtrees;
 use crate::workloads::trees::{self, Trees};
 use crate::world::network::{Host, Pid};
@@ -586,15 +586,15 @@ impl Run {
             linked: self.create(client, ROOT, "token", NewKind::File),
             ..SharedFiles::default()
         };
-        for register in 0..REGISTERS {
-            let ino = self.create(client, ROOT, &format!("register{register}"), NewKind::File);
+        for (index, register) in shared.registers.iter_mut().enumerate() {
+            let ino = self.create(client, ROOT, &format!("register{index}"), NewKind::File);
             let bytes = bytes::Bytes::from_static(&[0; 8]);
             self.call(
                 client,
                 Call::Write { ino, at: WriteAt::Offset(0), bytes, kill_privileges: false },
             )
             .expect("a write to a new file");
-            shared.registers[register] = ino;
+            *register = ino;
         }
         let plan = &self.plan;
         self.workload = Some(Workload::new(plan, shared));

@@ -211,7 +211,7 @@ impl Namespace {
         let counts = slice.counts_of(ino);
         // A frozen inode gets no stamp, so its counts are judged only if nothing changed. The forks
         // that refer to it are scanned first, and may be gone by the time its stamp is taken.
-        counts.stamp = Some(inode.digest(ino)).filter(|_| !is_frozen(ino));
+        counts.stamp = (!is_frozen(ino)).then(|| inode.digest(ino));
         match &inode.body {
             Body::Directory(directory) => {
                 let sharing = inode.sharing().cloned().unwrap_or_default();

@@ -88,12 +88,12 @@ impl Namespace {
     fn cached_summary(&self, ino: InodeId) -> Option<(Totals, OwnerAccess)> {
         let inode = self.store.directory(ino)?;
         if let Some(frozen) = inode.frozen() {
-            return Some((frozen.totals, frozen.owner_access.0)).filter(|_| frozen.is_finished);
+            return frozen.is_finished.then_some((frozen.totals, frozen.owner_access.0));
         }
         let directory = inode.directory()?;
         let sharing = inode.sharing()?;
         if let Some(sums) = &sharing.sums {
-            return Some((sums.totals, sums.owner_access.0)).filter(|_| sums.is_finished);
+            return sums.is_finished.then_some((sums.totals, sums.owner_access.0));
         }
         // An unchanged directory in a fork (copy-on-write clone) has the same totals as the
         // immutable image that backs it. This shortcut does not work for the fork's source, which
@@ -101,7 +101,7 @@ impl Namespace {
         let frozen = self.store.directory(sharing.base).and_then(Inode::frozen)?;
         let is_unchanged =
             sharing.subtree_id == frozen.subtree_id && sharing.shared_entries == directory.entries;
-        Some((frozen.totals, frozen.owner_access.0)).filter(|_| is_unchanged)
+        is_unchanged.then_some((frozen.totals, frozen.owner_access.0))
     }
 
     fn measure_directory(

@@ -190,7 +190,7 @@ mod tests {
                 }
                 let key = hash(random.below(400));
                 assert_eq!(table.get(&key), model.get(&key));
-                let after = Some(key).filter(|_| step % 8 > 0);
+                let after = (step % 8 > 0).then_some(key);
                 let expected = model.iter().filter(|(hash, _)| Some(**hash) > after);
                 assert!(table.after(after).eq(expected.map(|(hash, item)| (*hash, item))));
                 assert!(table.buckets.iter().all(|bucket| bucket.len() <= BUCKET_MAX));

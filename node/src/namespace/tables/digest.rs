@@ -45,12 +45,11 @@ impl Digest {
 
     pub fn bytes(self, bytes: &[u8]) -> Self {
         let mut state = self.word(bytes.len() as u64).0;
-        let mut pairs = bytes.chunks_exact(16);
-        for pair in &mut pairs {
+        let (pairs, rest) = bytes.as_chunks::<16>();
+        for pair in pairs {
             let (low, high) = pair.split_at(8);
             state = mix(state ^ word_of(low), word_of(high)).wrapping_add(state.rotate_left(23));
         }
-        let rest = pairs.remainder();
         let (low, high) = rest.split_at(rest.len().min(8));
         Digest(mix(state ^ word_of(low), word_of(high)))
     }

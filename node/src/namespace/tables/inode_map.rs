@@ -171,7 +171,7 @@ mod tests {
                 }
                 let ino = InodeId(first + random.below(300));
                 assert_eq!(table.get(ino), model.get(&ino));
-                let after = Some(ino).filter(|_| step % 8 > 0);
+                let after = (step % 8 > 0).then_some(ino);
                 let expected = model.iter().filter(|(ino, _)| Some(**ino) > after);
                 assert!(table.after(after).eq(expected.map(|(ino, item)| (*ino, item))));
                 let is_tight = |page: &Page<_>| page.items.capacity() <= 2 * page.items.len() + 2;

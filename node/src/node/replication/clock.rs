@@ -29,7 +29,7 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 /// corrects a clock within minutes of boot.
 const STEADY_AFTER: Duration = Duration::from_secs(300);
 /// Largest offset that is corrected by slewing. It covers a wrong time zone.
-const SLEW_MAX: Duration = Duration::from_secs(24 * 3600);
+const SLEW_MAX: Duration = Duration::from_hours(24);
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// Computes cluster time.

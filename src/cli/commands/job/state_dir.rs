@@ -10,9 +10,8 @@
 
 use std::ffi::OsStr;
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -214,7 +213,7 @@ impl StateDir {
             let failed = |error| format!("cannot open {}: {}", path.display(), error_text(&error));
             let state_dir =
                 StateDir { path: path.to_path_buf(), lock: File::open(path).map_err(failed)? };
-            state_dir.lock(libc::LOCK_SH, LOCK_TIMEOUT)?;
+            state_dir.lock(File::try_lock_shared, LOCK_TIMEOUT)?;
             let locked = state_dir.lock.metadata().map_err(failed)?;
             let is_same =
                 |found: fs::Metadata| (found.dev(), found.ino()) == (locked.dev(), locked.ino());
@@ -226,18 +225,18 @@ impl StateDir {
 
     /// Upgrades to an exclusive lock, waiting for other processes to release theirs.
     pub fn lock_exclusive(&self) -> Result<(), String> {
-        self.lock(libc::LOCK_EX, LOCK_TIMEOUT)
+        self.lock(File::try_lock, LOCK_TIMEOUT)
     }
 
-    fn lock(&self, operation: i32, timeout: Duration) -> Result<(), String> {
+    fn lock(
+        &self,
+        try_lock: fn(&File) -> Result<(), TryLockError>,
+        timeout: Duration,
+    ) -> Result<(), String> {
         let mut timeout = Timeout::new(timeout);
         loop {
-            // SAFETY: the descriptor is open.
-            if unsafe { libc::flock(self.lock.as_raw_fd(), operation | libc::LOCK_NB) } == 0 {
-                return Ok(());
-            }
-            let error = io::Error::last_os_error();
-            if error.kind() != io::ErrorKind::WouldBlock {
+            let Err(error) = try_lock(&self.lock) else { return Ok(()) };
+            if let TryLockError::Error(error) = error {
                 return Err(format!("cannot lock {}: {error}", self.path.display()));
             }
             if timeout.is_over() {
@@ -415,7 +414,7 @@ impl StateDir {
 
     /// Tries to take the exclusive lock without waiting. Returns whether it succeeded.
     pub fn try_lock_exclusive(&self) -> bool {
-        self.lock(libc::LOCK_EX, Duration::ZERO).is_ok()
+        self.lock(File::try_lock, Duration::ZERO).is_ok()
     }
 }
 

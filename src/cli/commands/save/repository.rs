@@ -14,7 +14,6 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -26,7 +25,7 @@ use dfs_runtime::entropy;
 use jiff::civil::DateTime;
 use jiff::{SignedDuration, Timestamp};
 use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, FlockArg, RenameFlags, renameat2};
+use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::unistd::{AccessFlags, access};
 
 use super::disk::{self, Disk};
@@ -553,8 +552,7 @@ fn take_lock(work: &Path) -> io::Result<File> {
 
 fn open_locked(path: &Path) -> io::Result<File> {
     let file = File::options().write(true).open(path)?;
-    #[expect(deprecated, reason = "its successor panics if a failing disk cannot unlock")]
-    nix::fcntl::flock(file.as_raw_fd(), FlockArg::LockExclusiveNonblock)?;
+    file.try_lock()?;
     Ok(file)
 }
 

@@ -225,7 +225,8 @@ mod tests {
                     Source::Hole => continue,
                 };
                 let skipped = (at.next_multiple_of(4096) - at).min(length) as usize;
-                assert!(!bytes[skipped..].chunks_exact(4096).any(is_zero), "a hole was filled");
+                let (pages, _) = bytes[skipped..].as_chunks::<4096>();
+                assert!(!pages.iter().any(|page| is_zero(page)), "a hole was filled");
                 written[at as usize..][..bytes.len()].copy_from_slice(&bytes);
             }
             assert!(written == expected);

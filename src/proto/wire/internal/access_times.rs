@@ -15,7 +15,7 @@ pub const MARKED_FILES_MAX: usize = 1024;
 
 /// Whether a read updates this access time.
 pub fn is_outdated(atime: Timestamp, now: Timestamp) -> bool {
-    atime.after(Duration::from_secs(24 * 60 * 60)) < now
+    atime.after(Duration::from_hours(24)) < now
 }
 
 /// The files whose access time one log entry has set to `time`.

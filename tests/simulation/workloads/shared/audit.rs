@@ -28,11 +28,8 @@ impl Workload {
             calls.push((FinalCheck::FileName(index), Call::Query(lookup)));
             calls.push((FinalCheck::File(index), Call::Read { ino: file.ino, range: whole }));
         }
-        for register in 0..REGISTERS {
-            calls.push((
-                FinalCheck::Register(register),
-                Call::Read { ino: self.shared.registers[register], range: whole },
-            ));
+        for (register, &ino) in self.shared.registers.iter().enumerate() {
+            calls.push((FinalCheck::Register(register), Call::Read { ino, range: whole }));
         }
         calls.push((FinalCheck::Directory, list(self.shared.names)));
         calls.push((FinalCheck::Log, Call::Read { ino: self.shared.log, range: whole }));

@@ -100,7 +100,7 @@ impl DataMap {
     }
 
     fn push_entries(&mut self, entries: &[u8]) -> io::Result<()> {
-        for entry in entries.chunks_exact(2 * FIELD_BYTES) {
+        for entry in entries.as_chunks::<{ 2 * FIELD_BYTES }>().0 {
             let (offset, length) = entry.split_at(FIELD_BYTES);
             let Some(length) = field_number("sparse map", length)? else { break };
             self.push(field_number("sparse map", offset)?.unwrap_or(0), length)?;
