@@ -31,6 +31,10 @@ impl AbsentClients {
         self.hung_up_at.insert(session, now);
     }
 
+    pub fn has_hung_up(&self, session: SessionId) -> bool {
+        self.hung_up_at.contains_key(&session)
+    }
+
     pub fn on_contact(&mut self, session: SessionId) {
         self.hung_up_at.remove(&session);
     }

@@ -238,6 +238,10 @@ impl Node {
             // delegations may have been granted again since. At worst, the leader later recalls
             // delegations that the session no longer has, which is harmless.
             return self.io.reply_done(reply_to);
+        } else if self.io.absent_clients.has_hung_up(session) {
+            // A kernel retransmits for a process that has exited, which must not revive its
+            // session. A running client repeats the request.
+            return self.fail(reply_to, Status::Busy);
         }
 
         match request {

@@ -467,6 +467,36 @@ fn late_end_of_an_abandoned_connection_is_no_exit() {
     }
 }
 
+/// The kernel of a process that has exited goes on retransmitting what it had sent on an abandoned
+/// connection. That is no sign of life, whether or not the session has expired by then.
+#[test]
+fn late_request_does_not_hide_an_exit() {
+    for request in [renewal(1), Request::OpenSession { is_caching: true }] {
+        for leases in 0..4 {
+            let mut leader = Leader::with(&[A, B]);
+            let ino = leader.create(A, "x", true).ino;
+            let old = leader.links[&A];
+            let late_request = leader.last_request + 1;
+            leader.last_request = late_request;
+            leader.connect(A);
+            leader.renew(A).unwrap();
+            leader.disconnect(A);
+            leader.advance_renewing(leases * limits::SESSION_LEASE, &[B]);
+
+            let body = Body::Request(request.clone());
+            let frame = Frame { request: late_request, body, payload: Bytes::new() };
+            leader.feed(LinkEvent::Received { link: old, frame });
+            leader.advance_renewing(limits::SESSION_RENEW_INTERVAL, &[B]);
+            let reason = Status::Disconnected;
+            leader.feed(LinkEvent::Down { link: old, reason, wrong_node: None });
+
+            leader.send_op(B, chmod(ino, 0o600));
+            leader.advance_renewing(2 * limits::SESSION_LEASE, &[B]);
+            assert!(leader.node.namespace().writer(ino).is_none(), "{request:?} after {leases}");
+        }
+    }
+}
+
 /// The session switches back to its older connection and returns a delegation there. If the leader
 /// ignored such returns, the session would eventually reach its delegation limit and get no new
 /// ones.
