@@ -610,6 +610,9 @@ impl Connection {
         self.level = handshake::link_level(&local, &peer);
         self.is_client = peer.kind == ProcessKind::Client;
         self.carries_session = local.kind == ProcessKind::Client && local.lane == Lane::Control;
+        if self.carries_session {
+            self.stream.outlast_outages();
+        }
         self.since = context.now;
         context.events.push(LinkEvent::Up { link: self.link, peer });
     }

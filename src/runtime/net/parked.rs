@@ -26,7 +26,6 @@ pub(super) struct Parked(VecDeque<(String, Stream)>);
 
 impl Parked {
     pub fn add(&mut self, peer: String, stream: Stream) {
-        stream.disable_timeouts();
         self.0.truncate(PARKED_MAX - 1);
         self.0.push_front((peer, stream));
     }

@@ -88,11 +88,12 @@ impl Stream {
         _ = setsockopt(stream, sockopt::KeepAlive, &true);
     }
 
-    /// Keeps the kernel from resetting the connection during an outage of a few minutes.
-    pub(super) fn disable_timeouts(&self) {
+    /// Keeps the kernel from giving up on the connection while its session may exist. It would then
+    /// answer the node with a reset, as after an exit, although this process may only be stopped.
+    pub(super) fn outlast_outages(&self) {
         let Stream::Tcp(stream) = self else { return };
-        _ = setsockopt(stream, sockopt::KeepAlive, &false);
-        _ = setsockopt(stream, sockopt::TcpUserTimeout, &0);
+        let timeout = 2 * limits::SESSION_EXPIRY_DELAY;
+        _ = setsockopt(stream, sockopt::TcpUserTimeout, &(timeout.as_millis() as u32));
     }
 
     /// Reads `TCP_INFO`. If that fails, the connection looks healthy.

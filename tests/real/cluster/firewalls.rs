@@ -3,12 +3,12 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::limits::OP_TIMEOUT;
+use dfs_proto::limits::{OP_TIMEOUT, SEND_STALL_TIMEOUT};
 use dfs_proto::link::{ProcessKind, SessionToken};
 use dfs_proto::peers::{Peer, Peers};
 use dfs_proto::random::Random;
@@ -16,7 +16,7 @@ use dfs_proto::time::Time;
 use dfs_proto::wire::message::Request;
 use dfs_runtime::net::Net;
 use dfs_runtime::timeout::Timeout;
-use dfs_test_support::{Cluster, Mount, require, run};
+use dfs_test_support::{Cluster, KillOnDrop, Mount, READY_TIMEOUT, require, run, wait_until};
 use nix::sched::{CloneFlags, unshare};
 
 fn shell(script: &str) -> String {
@@ -95,6 +95,43 @@ fn connection_that_dies_before_the_response_is_closed() {
         assert!(!is_completed_within(5, Some(Request::Identify)), "a slow node was disconnected");
         forget_connections(port);
         assert!(is_completed_within(OP_TIMEOUT.as_secs(), None));
+    });
+}
+
+/// A stopped process cannot keep its kernel from giving up on a connection. The node's next packet
+/// would then get a reset, like one to a process that has exited.
+#[test]
+fn mount_that_is_stopped_through_an_outage_keeps_its_locks() {
+    require!(Fuse, NetworkNamespaces, Ip, Nft, UtilLinux);
+    behind_firewall(|cluster, port| {
+        let stopped = Mount::new(cluster);
+        let mut holder = Command::new("sh");
+        holder.args(["-ec", "exec 3>lock; flock 3; echo >&3; echo; read -r _; sync lock"]);
+        holder.current_dir(stopped.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut holder = KillOnDrop(holder.spawn().unwrap());
+        holder.0.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        checkpoint(&stopped, 1, 1);
+
+        stopped.signal(libc::SIGSTOP);
+        // With data in flight, the node would notice the outage itself.
+        wait_until(READY_TIMEOUT, "the node's packets are acknowledged", || {
+            let list = shell(&format!("ss -Htn state established sport = :{port}"));
+            list.lines().all(|line| line.split_whitespace().nth(1) == Some("0"))
+        });
+        forget_connections(port);
+        thread::sleep(2 * SEND_STALL_TIMEOUT);
+        shell("nft flush chain wall in");
+
+        let other = Mount::new(cluster);
+        let mut rival = Command::new("timeout");
+        rival.args(["-sKILL", "8", "flock", "lock", "true"]).current_dir(other.path());
+        let has_taken_lock = rival.status().unwrap().success();
+        stopped.signal(libc::SIGCONT);
+        assert!(!has_taken_lock);
+
+        writeln!(holder.0.stdin.take().unwrap()).unwrap();
+        assert!(holder.0.wait().unwrap().success());
+        assert_eq!(cluster.dfs_ok(&["cat", "/lock"]), b"\n");
     });
 }
 
