@@ -91,7 +91,7 @@ fn run_interactive(session: &Rc<Session>) -> Result<(), Failure> {
             tracing::warn!(%error, "cannot write the history");
         }
         interrupt::begin_command();
-        match session.run(&line) {
+        match run_lines(session, &line) {
             Ok(Next::Continue) => {}
             Ok(Next::Exit) => return Ok(()),
             // Start a new line after the echoed ^C. `println!` would panic if the terminal is gone.
@@ -99,6 +99,21 @@ fn run_interactive(session: &Rc<Session>) -> Result<(), Failure> {
             Err(failure) => _ = failure.report(),
         }
     }
+}
+
+/// Runs each command of a paste, up to the first failure. A quoted or escaped newline ends none.
+fn run_lines(session: &Session, text: &str) -> Result<Next, Failure> {
+    let mut start = 0;
+    for (end, _) in text.match_indices('\n') {
+        if shlex::split(&text[start..end]).is_some() {
+            if session.run(&text[start..end])? == Next::Exit {
+                return Ok(Next::Exit);
+            }
+            interrupt::check_io().map_err(|error| Failure::local("standard input", &error))?;
+            start = end + 1;
+        }
+    }
+    session.run(&text[start..])
 }
 
 /// Returns the path of the history file under `$XDG_STATE_HOME` or `~/.local/state`, and creates

@@ -172,6 +172,30 @@ fn ctrl_c_cancels_command_but_not_shell() {
     assert_eq!(history.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }
 
+#[test]
+fn pasted_lines_are_separate_commands() {
+    require!(UtilLinux);
+    let cluster = Cluster::start(1);
+    let (mut keys, shell_end) = terminal();
+    let _shell = start_on(&shell_end, &cluster, "shell");
+    let mut wait_for_prompt = {
+        let mut screen = BufReader::new(keys.try_clone().expect("a descriptor"));
+        // The line editor enables bracketed paste for each prompt.
+        move || {
+            let mut shown = Vec::new();
+            while !shown.ends_with(b"\x1b[?2004h") {
+                screen.read_until(b'h', &mut shown).expect("a terminal");
+            }
+        }
+    };
+
+    wait_for_prompt();
+    let lines = "mkdir /a # it's first\r\rmkdir '/b\rc' \\\r/d\rcd /missing\rmkdir /skipped\r";
+    write!(keys, "\x1b[200~{lines}\x1b[201~\r").expect("a terminal");
+    wait_for_prompt();
+    assert_eq!(text(&cluster.dfs_ok(&["ls"])), "a\nb\nc\nd\n");
+}
+
 /// The first shell is signaled in the middle of a command. The second has almost finished its
 /// command or is back at the prompt.
 #[test]
