@@ -29,9 +29,8 @@ impl RecentUpdates {
 
     /// Forgets the update of a log entry after `last` that is being rolled back.
     pub fn truncate(&mut self, last: u64) {
-        if let Some((_, undone)) = self.batches.back().filter(|(_, batch)| batch.index > last) {
-            self.bytes -= bytes_of(undone);
-            self.batches.pop_back();
+        if let Some((_, undone)) = self.batches.pop_back_if(|(_, batch)| batch.index > last) {
+            self.bytes -= bytes_of(&undone);
         }
     }
 

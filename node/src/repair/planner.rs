@@ -552,10 +552,7 @@ impl Planner {
 
 /// Removes and returns the lists with at least `count` items.
 fn take_batches<T>(lists: &mut BTreeMap<NodeId, Vec<T>>, count: usize) -> BTreeMap<NodeId, Vec<T>> {
-    let all = std::mem::take(lists);
-    let (many, few) = all.into_iter().partition(|(_, items)| items.len() >= count);
-    *lists = few;
-    many
+    lists.extract_if(.., |_, items| items.len() >= count).collect()
 }
 
 /// Queues a reminder for each holder that matches `nodes`.

@@ -74,10 +74,8 @@ impl Dropped {
         // Remember a file for as long as its inode may exist. The unlink can stay in the journal
         // for slightly more than `SHORT_LIVED_AGE`, and the cluster then keeps the inode for
         // `REAP_GRACE`.
-        while let Some(&(at, ino)) = self.times.front()
-            && now.since(at) > SHORT_LIVED_AGE + 2 * limits::REAP_GRACE
-        {
-            self.times.pop_front();
+        let age_max = SHORT_LIVED_AGE + 2 * limits::REAP_GRACE;
+        while let Some((_, ino)) = self.times.pop_front_if(|(at, _)| now.since(*at) > age_max) {
             self.inos.remove(&ino);
         }
     }

@@ -261,8 +261,7 @@ impl MappedSpace {
 
     /// Repeats a probe that is due. Returns the read's token, and its reply if it needs no space.
     pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Result<Hold, Box<Reply>>)> {
-        let (_, token, count) = self.probes.front().copied().filter(|(due, ..)| *due <= now)?;
-        self.probes.pop_front();
+        let (_, token, count) = self.probes.pop_front_if(|(due, ..)| *due <= now)?;
         Some((token, self.probe(now, token, count)))
     }
 

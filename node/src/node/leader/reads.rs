@@ -196,9 +196,7 @@ impl Reads {
         let has_injected_bug = io.has_injected_bug(InjectedBug::ReadFromDeposed);
         let can_read =
             |read: &PendingRead| group.can_read(io.now, read.received) || has_injected_bug;
-        while self.pending.front().is_some_and(can_read)
-            && let Some(read) = self.pending.pop_front()
-        {
+        while let Some(read) = self.pending.pop_front_if(|read| can_read(read)) {
             self.add_proven(read);
         }
         if let Some(last) = self.pending.back().map(|read| read.received)

@@ -239,9 +239,8 @@ impl MetadataStore {
         self.unapplied_bytes = self.unapplied_bytes.saturating_sub(data.len());
         self.queued_bytes = self.queued_bytes.saturating_sub(data.len());
         // Comparing addresses is safe, because the cache keeps its buffers alive.
-        let is_cached =
-            self.proposed.front().is_some_and(|(cached, _)| std::ptr::eq(&**cached, data));
-        let Some((_, entry)) = is_cached.then(|| self.proposed.pop_front()).flatten() else {
+        let cached = self.proposed.pop_front_if(|(cached, _)| std::ptr::eq(&**cached, data));
+        let Some((_, entry)) = cached else {
             return LogEntry::decode(data, own_level);
         };
         debug_assert_eq!(LogEntry::decode(data, own_level).as_ref(), Ok(&entry));

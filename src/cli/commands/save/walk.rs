@@ -568,8 +568,7 @@ impl<'a> Saver<'a> {
         directory: &mut Directory<'a>,
         end: Cookie,
     ) -> Result<(), AttemptError> {
-        while let Some(&(_, list)) = directory.reused.front().filter(|(first, _)| *first < end) {
-            directory.reused.pop_front();
+        while let Some((_, list)) = directory.reused.pop_front_if(|(first, _)| *first < end) {
             self.end_list(directory)?;
             directory.append(list);
         }

@@ -144,8 +144,7 @@ pub(crate) fn extend_parts(
     patches_max: usize,
     session: &mut Session,
 ) {
-    let is_open = parts.back().is_some_and(|last| last.state == CommitState::Unsent);
-    let last = if is_open { parts.pop_back() } else { None };
+    let last = parts.pop_back_if(|last| last.state == CommitState::Unsent);
     let mut part = last.unwrap_or_default();
     let mut pack = Pack::default();
     let mut inline_bytes = 0;

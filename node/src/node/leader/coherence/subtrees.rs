@@ -438,10 +438,7 @@ impl SubtreeOps {
             let fenced_at = self.pending.get(id).and_then(|pending| pending.fenced_at);
             fenced_at.is_none_or(|index| log.applied >= index)
         };
-        let waiting = std::mem::take(&mut self.awaiting_log).into_iter();
-        let (applied, others): (BTreeSet<_>, _) = waiting.partition(is_applied);
-        self.awaiting_log = others;
-        ready.extend(applied);
+        ready.extend(self.awaiting_log.extract_if(.., is_applied));
         ready
     }
 
