@@ -72,11 +72,8 @@ pub(super) fn check(
 
 /// Checks the position of a snapshot in the log.
 pub(super) fn check_position(raft: &Raft<Log>, index: u64, term: u64) -> Result<(), Status> {
-    if index > 0 && index < NUMBER_MAX && is_plausible_term(raft, term) {
-        Ok(())
-    } else {
-        Err(Status::Malformed)
-    }
+    let is_plausible = index > 0 && index < NUMBER_MAX && is_plausible_term(raft, term);
+    is_plausible.ok_or(Status::Malformed)
 }
 
 /// Refuses huge numbers, which would overflow in the library, and entries in a message that is not

@@ -247,10 +247,6 @@ impl Namespace {
             return Err(Stop::WorkLimit);
         }
         let extents = self.plan_slot(progress.plan, index).extents_after_splice(from, until);
-        if self.allows_extents(progress.plan, index, extents) {
-            Ok(())
-        } else {
-            Err(Stop::Fragmented)
-        }
+        self.allows_extents(progress.plan, index, extents).ok_or(Stop::Fragmented)
     }
 }
