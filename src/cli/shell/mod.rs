@@ -103,17 +103,22 @@ fn run_interactive(session: &Rc<Session>) -> Result<(), Failure> {
 
 /// Runs each command of a paste, up to the first failure. A quoted or escaped newline ends none.
 fn run_lines(session: &Session, text: &str) -> Result<Next, Failure> {
-    let mut start = 0;
-    for (end, _) in text.match_indices('\n') {
-        if shlex::split(&text[start..end]).is_some() {
-            if session.run(&text[start..end])? == Next::Exit {
-                return Ok(Next::Exit);
-            }
-            interrupt::check_io().map_err(|error| Failure::local("standard input", &error))?;
-            start = end + 1;
+    let mut command = String::new();
+    for line in text.split_inclusive('\n') {
+        command += line;
+        if !line.ends_with('\n') || shlex::split(&command).is_none() {
+            continue;
         }
+
+        if shlex::split(&command[..command.len() - 1]).is_none() {
+            // Left in, an escaped newline would start a word, even before a space or a comment.
+            command.truncate(command.len() - "\\\n".len());
+        } else if session.run(&std::mem::take(&mut command))? == Next::Exit {
+            return Ok(Next::Exit);
+        }
+        interrupt::check_io().map_err(|error| Failure::local("standard input", &error))?;
     }
-    session.run(&text[start..])
+    session.run(&command)
 }
 
 /// Returns the path of the history file under `$XDG_STATE_HOME` or `~/.local/state`, and creates

@@ -190,7 +190,8 @@ fn pasted_lines_are_separate_commands() {
     };
 
     wait_for_prompt();
-    let lines = "mkdir /a # it's first\r\rmkdir '/b\rc' \\\r/d\rcd /missing\rmkdir /skipped\r";
+    let lines = "mkdir /a # it's first\r\rmkdir '/b\rc' \\\r  /d \\\r# /e\r\
+                 cd /missing\rmkdir /skipped\r";
     write!(keys, "\x1b[200~{lines}\x1b[201~\r").expect("a terminal");
     wait_for_prompt();
     assert_eq!(text(&cluster.dfs_ok(&["ls"])), "a\nb\nc\nd\n");
