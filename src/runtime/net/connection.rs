@@ -22,7 +22,7 @@ use dfs_proto::wire::message::Body;
 
 use crate::net::counters::Counters;
 use crate::net::encryption::{Handshake, LinkKeys};
-use crate::net::liveness::{Liveness, UNANSWERED_MIN};
+use crate::net::liveness::Liveness;
 use crate::net::receive::{RawFrame, Receiver};
 use crate::net::send::Sender;
 use crate::net::stream::{Stream, Target};
@@ -335,7 +335,7 @@ impl Connection {
     /// Whether the peer's machine was out of reach when the connection ended. If only one direction
     /// fails, the peer can still close the connection.
     pub(super) fn was_unreachable(&self) -> bool {
-        self.has_network_error || self.stream.tcp_state().unanswered >= UNANSWERED_MIN
+        self.has_network_error || self.stream.tcp_state().was_unreachable()
     }
 
     /// Writes until the queue is empty, the socket would block, or `limit` is reached. Returns the

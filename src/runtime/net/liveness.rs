@@ -20,7 +20,7 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection is dead after this long without an acknowledgment, if TCP has tried this often.
 /// The count adapts the time to paths with long round trips.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-pub(super) const UNANSWERED_MIN: u8 = 2;
+const UNANSWERED_MIN: u8 = 2;
 /// A chunk connection has stalled after this many checks in a row without progress. A proxy's
 /// buffers can hide the progress on a slow link, so the limit is also at least a multiple of the
 /// longest such pause that has ended. Counting checks leaves out the pauses of this process.
@@ -38,6 +38,18 @@ pub struct TcpState {
     pub queued_bytes: usize,
     /// Whether data has arrived within the last `CHECK_INTERVAL`.
     pub is_receiving: bool,
+}
+
+impl TcpState {
+    /// Whether the peer was out of reach when the connection ended.
+    ///
+    /// A kernel that cannot send gives up after `tcp_retries2` attempts, whatever the socket's
+    /// timeout. It later answers our next segment with a reset, although its process still runs. An
+    /// exit differs in that the peer's kernel reports it unasked, or was answering until then.
+    pub fn was_unreachable(&self) -> bool {
+        let is_reply_after_silence = self.queued_bytes > 0 && self.silence >= SILENCE_MAX;
+        is_reply_after_silence || self.unanswered >= UNANSWERED_MIN
+    }
 }
 
 /// The result of a check.
@@ -171,6 +183,17 @@ mod tests {
         assert_eq!(checks_until_dead(false, 600, 2), Some(3), "idle time does not count");
         assert_eq!(checks_until_dead(true, 2, 2), None, "a lossy path");
         assert_eq!(checks_until_dead(true, 9, 1), None, "a stopped peer, with a full window");
+    }
+
+    #[test]
+    fn only_a_reset_that_ends_a_silence_in_reply_to_data_is_no_exit() {
+        let was_unreachable = |silence, queued_bytes| {
+            TcpState { silence, queued_bytes, ..TcpState::default() }.was_unreachable()
+        };
+
+        assert!(was_unreachable(SILENCE_MAX, 1));
+        assert!(!was_unreachable(SILENCE_MAX - Duration::from_millis(1), 1), "killed while busy");
+        assert!(!was_unreachable(10 * SILENCE_MAX, 0), "killed while stopped");
     }
 
     #[test]

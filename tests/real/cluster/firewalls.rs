@@ -98,40 +98,65 @@ fn connection_that_dies_before_the_response_is_closed() {
     });
 }
 
+/// Stops a mount that has a lock and a buffered write, and calls `outage`, which must leave it
+/// stopped. Checks that it keeps both, although another mount then asks for the lock.
+fn check_grace_period_after(cluster: &Cluster, port: &str, outage: impl FnOnce(&Mount)) {
+    let stopped = Mount::new(cluster);
+    let mut holder = Command::new("sh");
+    holder.args(["-ec", "exec 3>lock; flock 3; echo >&3; echo; read -r _; sync lock"]);
+    holder.current_dir(stopped.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut holder = KillOnDrop(holder.spawn().unwrap());
+    holder.0.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+    checkpoint(&stopped, 1, 1);
+
+    stopped.signal(libc::SIGSTOP);
+    // With data in flight, the node would notice the outage itself.
+    wait_until(READY_TIMEOUT, "the node's packets are acknowledged", || {
+        let list = shell(&format!("ss -Htn state established sport = :{port}"));
+        list.lines().all(|line| line.split_whitespace().nth(1) == Some("0"))
+    });
+    outage(&stopped);
+
+    let other = Mount::new(cluster);
+    let mut rival = Command::new("timeout");
+    rival.args(["-sKILL", "8", "flock", "lock", "true"]).current_dir(other.path());
+    let has_taken_lock = rival.status().unwrap().success();
+    stopped.signal(libc::SIGCONT);
+    assert!(!has_taken_lock);
+
+    writeln!(holder.0.stdin.take().unwrap()).unwrap();
+    assert!(holder.0.wait().unwrap().success());
+    assert_eq!(cluster.dfs_ok(&["cat", "/lock"]), b"\n");
+}
+
 /// A stopped process cannot keep its kernel from giving up on a connection. The node's next packet
 /// would then get a reset, like one to a process that has exited.
 #[test]
 fn mount_that_is_stopped_through_an_outage_keeps_its_locks() {
     require!(Fuse, NetworkNamespaces, Ip, Nft, UtilLinux);
     behind_firewall(|cluster, port| {
-        let stopped = Mount::new(cluster);
-        let mut holder = Command::new("sh");
-        holder.args(["-ec", "exec 3>lock; flock 3; echo >&3; echo; read -r _; sync lock"]);
-        holder.current_dir(stopped.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut holder = KillOnDrop(holder.spawn().unwrap());
-        holder.0.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-        checkpoint(&stopped, 1, 1);
-
-        stopped.signal(libc::SIGSTOP);
-        // With data in flight, the node would notice the outage itself.
-        wait_until(READY_TIMEOUT, "the node's packets are acknowledged", || {
-            let list = shell(&format!("ss -Htn state established sport = :{port}"));
-            list.lines().all(|line| line.split_whitespace().nth(1) == Some("0"))
+        check_grace_period_after(cluster, port, |_| {
+            forget_connections(port);
+            thread::sleep(2 * SEND_STALL_TIMEOUT);
+            shell("nft flush chain wall in");
         });
-        forget_connections(port);
-        thread::sleep(2 * SEND_STALL_TIMEOUT);
-        shell("nft flush chain wall in");
+    });
+}
 
-        let other = Mount::new(cluster);
-        let mut rival = Command::new("timeout");
-        rival.args(["-sKILL", "8", "flock", "lock", "true"]).current_dir(other.path());
-        let has_taken_lock = rival.status().unwrap().success();
-        stopped.signal(libc::SIGCONT);
-        assert!(!has_taken_lock);
-
-        writeln!(holder.0.stdin.take().unwrap()).unwrap();
-        assert!(holder.0.wait().unwrap().success());
-        assert_eq!(cluster.dfs_ok(&["cat", "/lock"]), b"\n");
+/// No socket option keeps a kernel from giving up on a connection on which it cannot send.
+#[test]
+fn mount_whose_kernel_has_given_up_keeps_its_locks() {
+    require!(Fuse, NetworkNamespaces, Ip, Nft, UtilLinux);
+    behind_firewall(|cluster, port| {
+        check_grace_period_after(cluster, port, |mount| {
+            shell("tc qdisc add dev lo root pfifo limit 0");
+            mount.signal(libc::SIGCONT);
+            wait_until(READY_TIMEOUT, "the mount's kernel has given up", || {
+                shell(&format!("ss -Htn state established dport = :{port}")).is_empty()
+            });
+            mount.signal(libc::SIGSTOP);
+            shell("tc qdisc del dev lo root");
+        });
     });
 }
 

@@ -103,6 +103,17 @@ impl Scene {
         self.run.world.pause(self.holder);
     }
 
+    /// Makes the holder replace its connections, with requests still queued on the old ones.
+    fn abandon_connections(&mut self) {
+        self.run.world.drop_connections(self.run.plan.client_host(0), 100);
+        self.run.run_for(6 * SECOND);
+    }
+
+    fn deliver_abandoned_requests(&mut self) {
+        let frames = self.run.world.retransmit_from(self.run.plan.client_host(0));
+        assert!(frames > 0, "no request was late");
+    }
+
     fn cut_off(&mut self, client: usize, seconds: u64) {
         let (from, to) = (vec![0, 1, 2], vec![self.run.plan.client_host(client)]);
         self.run.begin(Fault::Partition { from, to, both: true, length: seconds * SECOND });
@@ -123,6 +134,16 @@ impl Scene {
         let entries = self.run.list(self.command, self.directory).unwrap();
         assert!(entries.iter().any(|entry| entry.name == name("result")));
         assert!(!self.run.namespace().has_ended(self.session));
+    }
+
+    fn assert_paused_holder_is_awaited(&mut self) {
+        let call = self.run.send(self.command, stat(self.file));
+        self.run.run_for(45 * SECOND);
+        assert!(!self.run.is_complete(call), "the holder was taken for dead");
+
+        self.run.world.resume(self.holder);
+        self.run.wait(call).unwrap();
+        self.assert_nothing_lost();
     }
 
     fn awaited(&mut self) -> Vec<AwaitedClient> {
@@ -227,6 +248,51 @@ fn nobody_waits_for_a_process_that_has_exited() {
         scene.run.call_ok(scene.command, stat(scene.file));
         scene.run.call_ok(scene.command, Call::Op(Op::OpenSnapshots(Needs(scene.directory))));
         scene.assert_elapsed(AFTER_LEASE);
+    });
+}
+
+#[test]
+fn late_end_of_an_abandoned_connection_does_not_end_the_grace_period() {
+    with_seeds(6, |seed| {
+        let mut scene = Scene::new(seed);
+        scene.abandon_connections();
+        scene.pause_holder();
+        scene.run.run_for([0, 6, 12, 2, 4, 20][seed as usize % 6] * SECOND);
+        scene.deliver_abandoned_requests();
+
+        scene.assert_paused_holder_is_awaited();
+    });
+}
+
+#[test]
+fn reset_after_an_outage_does_not_end_the_grace_period() {
+    with_seeds(4, |seed| {
+        let mut scene = Scene::new(seed);
+        let host = scene.run.plan.client_host(0);
+        scene.pause_holder();
+        scene.run.run_for(SECOND / 2);
+        scene.run.world.drop_connections(host, 100);
+        scene.run.run_for([35, 4, 15, 8][seed as usize % 4] * SECOND);
+        scene.run.world.give_up_connections(host);
+
+        scene.assert_paused_holder_is_awaited();
+    });
+}
+
+#[test]
+fn late_requests_make_nobody_wait_for_a_process_that_has_exited() {
+    with_seeds(6, |seed| {
+        let mut scene = Scene::new(seed);
+        scene.abandon_connections();
+        scene.buffer_changes();
+        scene.run.world.kill(scene.holder, Death::Killed);
+        let delay = [6, 1, 12, 3, 5, 8][seed as usize % 6];
+        scene.run.run_for(delay * SECOND);
+        scene.deliver_abandoned_requests();
+        scene.run.run_for(SECOND);
+
+        scene.run.call_ok(scene.command, stat(scene.file));
+        scene.assert_elapsed(0..delay + 1 + AFTER_LEASE.end);
     });
 }
 

@@ -22,9 +22,19 @@ pub struct DeadPath {
     probing_since: Option<u64>,
     /// Whether a proxy acknowledges the packets, and then drops their data.
     is_acknowledged: bool,
+    /// Whether the kernel has given up on the connection, and answers its packets with a reset.
+    is_given_up: bool,
 }
 
 impl DeadPath {
+    /// The reason that the acceptor's transport reports, if sending this many bytes gets a reset.
+    pub(super) fn reset_reason(&self, now: u64, queued_bytes: usize) -> Option<Status> {
+        let silence = Duration::from_nanos(now - self.since);
+        let tcp = TcpState { silence, queued_bytes, ..TcpState::default() };
+        let reason = if tcp.was_unreachable() { Status::TimedOut } else { Status::Disconnected };
+        self.is_given_up.then_some(reason)
+    }
+
     fn state(&self, now: u64) -> TcpState {
         if self.is_acknowledged {
             return TcpState::default();
@@ -56,6 +66,29 @@ impl World {
                 self.schedule(self.now, Event::LivenessCheck(id));
             }
         }
+    }
+
+    /// Makes the kernel on this host give up on its dead connections, without a word to the nodes.
+    pub fn give_up_connections(&mut self, host: Host) {
+        self.record("give up connections", host as u64, 0);
+        let dialed = self.network.connections.values_mut().filter(|it| it.ends[0].host == host);
+        dialed.filter_map(|it| it.dead.as_mut()).for_each(|path| path.is_given_up = true);
+    }
+
+    /// Delivers what the kernel on this host is still retransmitting on dead connections, including
+    /// their end if it has closed them. Returns the number of frames.
+    pub fn retransmit_from(&mut self, host: Host) -> usize {
+        self.record("retransmit", host as u64, 0);
+        let mut late = Vec::new();
+        for (id, connection) in &mut self.network.connections {
+            if connection.ends[0].host == host && connection.dead.take().is_some() {
+                late.extend(connection.ends[1].stalled.drain(..).map(|arrival| (*id, arrival)));
+            }
+        }
+
+        let frames = late.iter().filter(|(_, it)| matches!(it, Arrival::Frame(_))).count();
+        late.into_iter().for_each(|(id, arrival)| self.send(id, 1, arrival, 0));
+        frames
     }
 
     /// Makes a proxy stop forwarding the present connections of the process.

@@ -969,6 +969,14 @@ impl World {
                 Event::Arrive(id, 1 - to, Arrival::Down(Status::Disconnected, None)),
             );
         }
+        if to == 0
+            && let Some(path) = &connection.dead
+            && let Some(reason) = path.reset_reason(self.now, size)
+        {
+            let reset = Event::Arrive(id, 1, Arrival::Down(reason, None));
+            return self.schedule(self.now + MILLISECOND, reset);
+        }
+
         let is_first = there.stalled.is_empty();
         let passes = connection.dead.is_none() && self.network.passes(here.host, there.host, size);
         if runs && is_first && passes {
