@@ -36,6 +36,8 @@ pub struct TcpState {
     pub unanswered: u8,
     /// The bytes that the peer has not acknowledged, whether they were sent or not.
     pub queued_bytes: usize,
+    /// Those among them that were not sent, for example because the peer's window is full.
+    pub unsent_bytes: usize,
     /// Whether data has arrived within the last `CHECK_INTERVAL`.
     pub is_receiving: bool,
 }
@@ -47,7 +49,8 @@ impl TcpState {
     /// timeout. It later answers our next segment with a reset, although its process still runs. An
     /// exit differs in that the peer's kernel reports it unasked, or was answering until then.
     pub fn was_unreachable(&self) -> bool {
-        let is_reply_after_silence = self.queued_bytes > 0 && self.silence >= SILENCE_MAX;
+        let awaits_reply = self.queued_bytes > self.unsent_bytes || self.unanswered > 0;
+        let is_reply_after_silence = awaits_reply && self.silence >= SILENCE_MAX;
         is_reply_after_silence || self.unanswered >= UNANSWERED_MIN
     }
 }
@@ -186,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_reset_that_ends_a_silence_in_reply_to_data_is_no_exit() {
+    fn only_a_reset_that_answers_us_after_a_silence_is_no_exit() {
         let was_unreachable = |silence, queued_bytes| {
             TcpState { silence, queued_bytes, ..TcpState::default() }.was_unreachable()
         };
@@ -194,6 +197,11 @@ mod tests {
         assert!(was_unreachable(SILENCE_MAX, 1));
         assert!(!was_unreachable(SILENCE_MAX - Duration::from_millis(1), 1), "killed while busy");
         assert!(!was_unreachable(10 * SILENCE_MAX, 0), "killed while stopped");
+
+        let full = TcpState { queued_bytes: 9, unsent_bytes: 9, ..TcpState::default() };
+        let full = TcpState { silence: SILENCE_MAX, ..full };
+        assert!(!full.was_unreachable(), "killed with a full window");
+        assert!(TcpState { unanswered: 1, ..full }.was_unreachable(), "a probe of that window");
     }
 
     #[test]

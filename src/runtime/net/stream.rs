@@ -116,6 +116,7 @@ impl Stream {
             silence: Duration::from_millis(silent_millis.into()),
             unanswered: info.tcpi_retransmits.max(info.tcpi_probes),
             queued_bytes: queued_bytes as usize,
+            unsent_bytes: info.tcpi_notsent_bytes as usize,
             is_receiving: Duration::from_millis(info.tcpi_last_data_recv.into()) < CHECK_INTERVAL,
         }
     }
@@ -340,4 +341,37 @@ fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 
 fn file_identity(path: &Path) -> Option<(u64, u64)> {
     fs::symlink_metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    /// The probes of a full window back off, so a peer that answers them all can look silent.
+    #[test]
+    fn peer_that_exits_with_a_full_window_was_reachable() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stream = Stream::connect(&Target::Tcp(listener.local_addr().unwrap())).unwrap();
+        let (peer, _) = listener.accept().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(30);
+        let wait_until = |condition: &dyn Fn() -> bool| {
+            while !condition() {
+                assert!(Instant::now() < deadline, "{:?}", stream.tcp_state());
+                std::thread::yield_now();
+            }
+        };
+
+        wait_until(&|| {
+            let is_full = stream.write(&[IoSlice::new(&[0; 1 << 16])]).is_err();
+            let tcp = stream.tcp_state();
+            is_full && tcp.unsent_bytes > 0 && tcp.unsent_bytes == tcp.queued_bytes
+        });
+        drop(peer);
+        wait_until(&|| stream.is_connected().is_err());
+
+        let tcp = TcpState { silence: Duration::from_secs(60), ..stream.tcp_state() };
+        assert!(tcp.queued_bytes > 0 && !tcp.was_unreachable(), "{tcp:?}");
+    }
 }

@@ -49,7 +49,7 @@ impl DeadPath {
             silence: Duration::from_nanos(now - self.since),
             unanswered: unanswered.min(u8::MAX.into()) as u8,
             queued_bytes: self.sending_since.is_some().into(),
-            is_receiving: false,
+            ..TcpState::default()
         }
     }
 }
