@@ -131,12 +131,14 @@ def test_failed_flush_at_exit_is_reported(cluster: dfs.LocalCluster) -> None:
             assert "could not flush /file" in script.communicate(timeout=60)[1]
 
 
-@pytest.mark.parametrize("action", ["text.close()", "fs.ls('/')"])
+@pytest.mark.parametrize("action", ["text.close()", "fs.ls('/')", "stack.close()"])
 def test_cleanup_keeps_ctrl_c(cluster: dfs.LocalCluster, action: str) -> None:
     code = f"""
+        from contextlib import ExitStack
         try:
             with fs.transaction:
-                text = fs.open("/text", "w")
+                stack = ExitStack()
+                text = stack.enter_context(fs.open("/text", "w"))
                 text.write("data")
                 pause()
                 threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()

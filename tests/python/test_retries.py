@@ -132,6 +132,22 @@ def test_failed_files_raise_and_keep_no_space(cluster: dfs.LocalCluster) -> None
     wait_until(lambda: json.loads(command("df", "--json"))["inodes"] == 2)
 
 
+@pytest.mark.parametrize("codec", [None, "gzip"])
+def test_failure_is_not_its_own_context(fs: dfs.FileSystem, codec: str | None) -> None:
+    """`ExitStack` follows the contexts to their end, and fsspec closes files with one."""
+    fs.mkdir("/small")
+    command("quota", "/small", "64KiB")
+    with pytest.raises(OSError) as caught:
+        with fs.open("/small/file", "w", compression=codec) as file:
+            file.write(os.urandom(300_000).hex())
+
+    chain: list[BaseException] = [caught.value]
+    while context := chain[-1].__context__:
+        assert context not in chain
+        chain.append(context)
+    assert caught.value.errno == errno.EDQUOT
+
+
 def test_dropped_compressor_is_flushed_at_once(fs: dfs.FileSystem) -> None:
     # If an earlier test's garbage raised in a finalizer now, pytest would keep the interrupted
     # frames, and with them the file.

@@ -7,6 +7,8 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
+import copy
 import errno
 import gc
 import io
@@ -141,6 +143,10 @@ class File(io.BufferedIOBase):
         # a text wrapper's `close`, which holds it back before it has reached the caller's frame.
         trace = self._failure.__traceback__
         if self._failure is sys.exception() or (trace and trace.tb_frame.f_globals is globals()):
+            # That `close` would make an exception that is raised twice its own context, and
+            # `ExitStack` would follow that chain forever. Not every class can be copied.
+            with contextlib.suppress(TypeError):
+                self._failure = copy.copy(self._failure)
             raise self._failure
         code = getattr(self._failure, "errno", None) or errno.EIO
         raise OSError(code, "an earlier write failed", self.path) from self._failure
