@@ -48,10 +48,8 @@ impl Readers {
             Request::Revalidate { ino } if self.has_reader(ino) => {
                 self.awaited.insert(token, Some(ino));
             }
-            Request::Release { handle } => {
-                if let Some(ino) = self.files.remove(&handle) {
-                    self.handles.remove(&(ino, handle));
-                }
+            Request::Release { handle } if let Some(ino) = self.files.remove(&handle) => {
+                self.handles.remove(&(ino, handle));
             }
             _ => {}
         }

@@ -180,11 +180,7 @@ impl<'a> TreeBuilder<'a> {
                 is_refusal(status) && self.without_space.len() <= no_space_max
             }
         };
-        if continues {
-            Ok(())
-        } else {
-            Err(self.failure(format!("cannot create {display_path}"), status))
-        }
+        continues.ok_or_else(|| self.failure(format!("cannot create {display_path}"), status))
     }
 
     /// Sets [`Self::shortage`] if a quota refused a change that adds `entries` to the directory.

@@ -375,11 +375,8 @@ impl Startup<'_> {
     fn check_missing(&self) -> Result<(), Failure> {
         check_interrupt()?;
         let has_hosts = self.members.iter().any(|member| member.host_index.is_some());
-        if has_hosts && self.missing <= self.options.allow_missing {
-            Ok(())
-        } else {
-            Err(self.too_many_failures())
-        }
+        let is_tolerated = has_hosts && self.missing <= self.options.allow_missing;
+        is_tolerated.ok_or_else(|| self.too_many_failures())
     }
 
     fn too_many_failures(&self) -> Failure {
