@@ -64,6 +64,14 @@ struct OpenFile {
     page_use: PageUse,
 }
 
+impl OpenFile {
+    /// Other mounts see a direct write before its pages are dropped here. A cached read must
+    /// therefore ask for the attributes, which are ordered after that write.
+    fn is_written_past_cache(&self) -> bool {
+        self.direct_writers > 0 && self.cached_handles > 0
+    }
+}
+
 #[derive(Debug)]
 struct SentNotification {
     ino: InodeId,
@@ -209,7 +217,8 @@ impl Files {
 
     /// Whether a reply may give the attributes a TTL.
     pub fn may_cache(&self, ino: InodeId) -> bool {
-        !(self.get(ino).is_some_and(File::is_due) && self.is_open(ino))
+        let Some(open) = self.open.get(&ino) else { return true };
+        !open.is_written_past_cache() && !self.get(ino).is_some_and(File::is_due)
     }
 
     pub fn on_opened(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
@@ -220,8 +229,10 @@ impl Files {
         let is_mappable = mode.read && mode.write;
         let new = || OpenFile { rereads: Rereads::new(cached), ..OpenFile::default() };
         let open = self.open.entry(ino).or_insert_with(new);
-        if open.direct_writers > 0 && (is_cached || is_mappable) {
-            // A write that did not wait for a refresh may have yet to raise the size.
+        // A write that did not wait for a refresh may have yet to raise the size.
+        let may_lack_size = open.direct_writers > 0 && (is_cached || is_mappable);
+        let ends_ttl = is_direct_writer && open.cached_handles > 0;
+        if may_lack_size || ends_ttl {
             self.files.entry(ino).and_modify(|file| file.mark_resized());
         }
         // One more reader of a mappable file, such as a visit, gives a grant nothing new to check.

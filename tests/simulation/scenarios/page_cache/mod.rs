@@ -3,6 +3,7 @@
 
 mod arrays;
 mod bystanders;
+mod direct_writes;
 mod exits;
 mod full;
 mod history;
