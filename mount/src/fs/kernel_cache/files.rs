@@ -215,10 +215,11 @@ impl Files {
         }
     }
 
-    /// Whether a reply may give the attributes a TTL.
-    pub fn may_cache(&self, ino: InodeId) -> bool {
+    /// Whether a reply may give the attributes a TTL. `is_strict` is unset with `relaxed=`.
+    pub fn may_cache(&self, ino: InodeId, is_strict: bool) -> bool {
         let Some(open) = self.open.get(&ino) else { return true };
-        !open.is_written_past_cache() && !self.get(ino).is_some_and(File::is_due)
+        let must_order_reads = is_strict && open.is_written_past_cache();
+        !must_order_reads && !self.get(ino).is_some_and(File::is_due)
     }
 
     pub fn on_opened(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {

@@ -366,6 +366,7 @@ impl KernelCache {
         leases: &Leases,
     ) -> CachePolicy {
         let mut policy = CachePolicy::default();
+        let is_strict = self.ttls.is_strict();
         if let Reply::Attributes(found) | Reply::Entry(found) | Reply::Created(_, found) = reply {
             self.snap_dirs.on_attributes(found);
             // The count includes this reply, so 1 means that the inode is new to the kernel.
@@ -373,7 +374,7 @@ impl KernelCache {
             // The reply to a visit may have an older size.
             let is_exact = !request.always_sets_size()
                 && !matches!(*request, InFlight::Visit(ino) if self.files.is_open(ino));
-            if (is_new || is_exact) && self.files.may_cache(found.ino) {
+            if (is_new || is_exact) && self.files.may_cache(found.ino, is_strict) {
                 policy.attributes = self.ttls.attributes(now, found, leases);
             }
         }
@@ -382,7 +383,7 @@ impl KernelCache {
                 policy.entry = self.ttls.name(now, *parent, name.as_ref(), Some(found.ino), leases);
             }
             (InFlight::Name { parents: [parent, _], name, .. }, Reply::Absent)
-                if !self.names.unleased.keeps_invalid_names || !self.ttls.is_strict() =>
+                if !self.names.unleased.keeps_invalid_names || !is_strict =>
             {
                 policy.entry = self.ttls.name(now, *parent, name.as_ref(), None, leases);
             }
@@ -403,7 +404,7 @@ impl KernelCache {
                     self.listings.on_listed(ino, listing.entries.len());
                 }
                 if listing.plus {
-                    let may_cache = |file| self.files.may_cache(file);
+                    let may_cache = |file| self.files.may_cache(file, is_strict);
                     policy.entries = self.ttls.entries(now, ino, listing, leases, may_cache);
                     let count =
                         self.requests.entries_before_wait(&listing.entries[listing.start..]);

@@ -536,3 +536,24 @@ fn writebacks_in_a_full_queue_extend_other_drains_for_a_while() {
     });
     assert!(waited > Some(90), "{waited:?}");
 }
+
+#[test]
+fn direct_writer_beside_a_cached_handle_ends_the_ttl_unless_relaxed() {
+    for relaxed in [Duration::ZERO, Duration::from_secs(60)] {
+        let mut harness = Harness::new();
+        harness.kernel_cache = KernelCache::new(relaxed);
+        harness.stat(1);
+        let files = &mut harness.kernel_cache.files;
+        files.on_opened(INO, HANDLE, OpenMode::from_flags(libc::O_RDONLY), ContentCache::Keep);
+        files.on_opened(INO, Handle(2), OpenMode::from_flags(libc::O_WRONLY), ContentCache::Bypass);
+
+        harness.answer(&STAT, Reply::Attributes(attributes(1)));
+        while let Some(CacheOutput::Invalidate { id, .. }) = harness.poll() {
+            harness.invalidated(id);
+        }
+        assert_eq!(harness.stat(1).attributes, relaxed);
+
+        harness.submit(&Request::Release { handle: Handle(2) });
+        assert!(!harness.stat(1).attributes.is_zero());
+    }
+}
