@@ -345,9 +345,8 @@ fn file_identity(path: &Path) -> Option<(u64, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
+    use crate::timeout::Timeout;
 
     /// The probes of a full window back off, so a peer that answers them all can look silent.
     #[test]
@@ -355,10 +354,10 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = Stream::connect(&Target::Tcp(listener.local_addr().unwrap())).unwrap();
         let (peer, _) = listener.accept().unwrap();
-        let deadline = Instant::now() + Duration::from_secs(30);
         let wait_until = |condition: &dyn Fn() -> bool| {
+            let mut timeout = Timeout::new(Duration::from_secs(30));
             while !condition() {
-                assert!(Instant::now() < deadline, "{:?}", stream.tcp_state());
+                assert!(!timeout.is_over(), "{:?}", stream.tcp_state());
                 std::thread::yield_now();
             }
         };
