@@ -23,6 +23,8 @@ from pathlib import Path
 
 PAGE = 4096
 FEW, MANY = 50, 550
+# The work of a background flush depends on timing, so it takes many flushes to get a steady count.
+MANY_CREATES = 5050
 RATIO_MAX = 1.1
 # Far enough apart that no read fetches another's data.
 READ_SPACING = 16 * PAGE
@@ -135,8 +137,9 @@ def measure(programs: Path) -> list[float]:
 
         counts = []
         for workload in WORKLOADS:
-            few, many = (count_instructions(programs, work, workload, n) for n in (FEW, MANY))
-            counts.append((many - few) / (MANY - FEW))
+            most = MANY_CREATES if workload is create else MANY
+            few, many = (count_instructions(programs, work, workload, n) for n in (FEW, most))
+            counts.append((many - few) / (most - FEW))
         return counts
 
 
