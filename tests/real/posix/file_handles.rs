@@ -76,6 +76,9 @@ fn handle_works_on_all_mounts_until_unlink() {
         ["a/b/f", "a/b/c", "a/b/link", ""].map(|name| handle_of(&at(name)).unwrap());
     assert_eq!(read_by_handle(first.path(), &file).unwrap(), "hello");
 
+    // A handle bypasses the directories whose recall would flush the new inodes to the cluster.
+    File::open(at("a/b")).unwrap().sync_all().unwrap();
+
     // A mount with cold caches resolves handles by inode number, and their parents through "..".
     let second = Mount::new(&cluster);
     assert_eq!(path_of(second.path(), &directory), second.path().join("a/b/c"));
