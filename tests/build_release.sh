@@ -36,7 +36,8 @@ if [[ ! -d $programs ]]; then
     if [[ -d target/$profile/build ]]; then
         (
             cd "target/$profile"
-            find build -mindepth 1 -maxdepth 1 ! -name 'dfs*' \
+            # Cargo's lock keeps out the temporary and partial files of a concurrent build.
+            flock .cargo-build-lock find build -mindepth 1 -maxdepth 1 ! -name 'dfs*' \
                 -exec cp -a --parents -t "$build/$profile" {} +
         )
     fi
