@@ -21,3 +21,4 @@ include!("api/ea2a40b2.rs.in");
 include!("api/15c766d9.rs.in");
 include!("api/a4465e5f.rs.in");
 include!("api/82854c7c.rs.in");
+include!("api/d8c8d848.rs.in");

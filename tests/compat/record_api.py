@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints Rust code that uses every public item of a release with its exact signature.
 
-In a checkout of the release, with Rust 1.95 (the JSON format is unstable):
+In a checkout of the release, with Rust 1.100 (the JSON format is unstable):
 
     RUSTC_BOOTSTRAP=1 RUSTDOCFLAGS="-Zunstable-options -wjson --document-hidden-items" \\
         cargo doc --no-deps --lib --workspace
