@@ -165,7 +165,7 @@ def print_row(row: str, results: Columns, verdict: Verdict) -> None:
         values = [figure(samples, measure) for samples in results.values()]
         return "".join("-".rjust(8) if value is None else f"{value:8.0f}" for value in values)
 
-    print(f"{row:21}", *map(cell, MEASURES), sep=" |")
+    print(f"{row:22}", *map(cell, MEASURES), sep=" |")
     for kind, findings in ("WORSE", verdict.faults), ("note", verdict.notes):
         for finding in findings:
             print(f"    {kind}: {finding.strip()}")
@@ -198,8 +198,8 @@ def main() -> None:
     runner = Runner(args, [price for price in prices if price.release == old_release])
 
     headings = "".join(f"{column:>8}" for column in runner.columns)
-    print(" " * 21, *(f"{measure:>{len(headings)}}" for measure in MEASURES), sep=" |")
-    print(" " * 21, *[headings] * len(MEASURES), sep=" |", flush=True)
+    print(" " * 22, *(f"{measure:>{len(headings)}}" for measure in MEASURES), sep=" |")
+    print(" " * 22, *[headings] * len(MEASURES), sep=" |", flush=True)
 
     began, results, worse = time.monotonic(), {}, []
     pool = ThreadPoolExecutor(args.jobs)

@@ -1,11 +1,13 @@
 """The situations in which programs run, and the rows: which program runs in which situation."""
 
+import itertools
 import time
+from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from testbed import Job, Round, Testbed
+from testbed import Failure, Job, Round, Testbed
 from workloads import Tasks
 
 WRITERS = 4
@@ -17,6 +19,11 @@ SHORT_ROUNDS = 20
 FLUSHED_SECONDS = 2.5
 FILES_RETURNED_SECONDS = 6
 ALL_RETURNED_SECONDS = 14
+# Well above the lease of 4 s, for which a path through a silent host's directory may wait.
+GRACE_SECONDS = 10
+QUIET_SECONDS = 20
+# A race between a change and the kernel's cache may show in only one or two changes of a hundred.
+MODE_CHANGES = 400
 NAME = "round-0"
 
 
@@ -154,6 +161,81 @@ def evicted(bed: Testbed) -> None:
     finish(bed, job)
 
 
+def returned(bed: Testbed) -> None:
+    """The host is cut off beyond its grace period, while another only walks through the tree.
+
+    Nobody needs what it has changed, so it must lose nothing.
+    """
+    bed.mount_command += ["-o", f"revoke_after={GRACE_SECONDS}s"]
+    walker, job, count = bed.job(), bed.job(), bed.program.count
+    start(bed, walker, job)
+    time.sleep(ALL_RETURNED_SECONDS)
+    walker.do("shell", "cat settings/current")
+    job.do("run", "before-1", count)
+
+    bed.network.unplugged.add(job.host)
+    interrupted = ThreadPoolExecutor(1).submit(job.do, "run", "interrupted-2", count)
+    # The lease is still valid, so the leader cannot yet know that the host is gone.
+    walker.do("shell", "cat settings/current")
+    time.sleep(1.5 * GRACE_SECONDS)
+    bed.network.unplugged.clear()
+    interrupted.result()
+
+    job.do("shell", "sync .")
+    bed.checks += [("before-1", count), ("interrupted-2", count)]
+    time.sleep(FILES_RETURNED_SECONDS)
+    finish(bed, job)
+
+
+def settled(bed: Testbed) -> None:
+    """Another host has added files to the tree in one burst, long ago."""
+    other, job = bed.job(), bed.job()
+    start(bed, other, job)
+    time.sleep(FILES_RETURNED_SECONDS)
+    job.do("run", "before-1", bed.program.count)
+    other.do("shell", "for n in $(seq 30); do echo sample >burst.$n; done; sync .")
+
+    # The program keeps its paths in use, so that no state from the burst can simply expire.
+    for number in range(QUIET_SECONDS):
+        time.sleep(1)
+        job.do("run", f"after-{number}", 1)
+    finish(bed, job)
+
+
+def changing_mode(target: str, file: str, bed: Testbed) -> None:
+    """Hosts run the program at full speed, while another keeps changing the mode of `target`.
+
+    After each change, a guest opens `file`, on a host that writes and on one that does not.
+    """
+    owner, writers = bed.job(), [bed.job(), bed.job()]
+    guests = [bed.job(writers[0].host), bed.job()]
+    make_tree(owner)
+    owner.do("shell", f"touch {file}")
+
+    def change_modes() -> None:
+        wrong: Counter[str] = Counter()
+        for is_allowed in [False, True] * (MODE_CHANGES // 2):
+            owner.do("chmod", target, 0o755 if is_allowed else 0o700)
+            for guest in guests:
+                error = guest.attempt("open_as_guest", file)
+                if error and not error.startswith("PermissionError"):
+                    raise Failure(f"open_as_guest failed: {error}")
+                if bool(error) == is_allowed:
+                    wrong["refused" if error else "allowed"] += 1
+
+        if wrong:
+            raise Failure(
+                f"wrong result: after {MODE_CHANGES} changes of the mode, {wrong['allowed']} opens"
+                f" were wrongly allowed, and {wrong['refused']} wrongly refused"
+            )
+
+    changes = ThreadPoolExecutor(1).submit(change_modes)
+    names = (f"round-{number}" for number in itertools.count())
+    while not changes.done():
+        bed.race([(job, next(names), bed.program.count) for job in writers])
+    changes.result()
+
+
 SITUATIONS: dict[str, Callable[[Testbed], None]] = {
     "alone": alone,
     "made": made,
@@ -171,9 +253,15 @@ SITUATIONS: dict[str, Callable[[Testbed], None]] = {
     "saved": partial(after_command, "save {local}/saves"),
     "du": partial(after_command, "du /"),
     "evicted": evicted,
+    "returned": returned,
+    "settled": settled,
+    # Another host keeps changing the mode of the directory that the program writes in,
+    "chmod-dir": partial(changing_mode, ".", "settings/current"),
+    # or of the file that it appends to.
+    "chmod-file": partial(changing_mode, "journal", "journal"),
 }
-# These need the `dfs` command.
-DFS_ONLY = {"saved", "du", "evicted"}
+# These need the `dfs` command, or a mount option of dfs.
+DFS_ONLY = {"saved", "du", "evicted", "returned"}
 
 PAIRS = {
     "tar": "alone made several evicted",
@@ -193,10 +281,10 @@ PAIRS = {
     "pip": "alone made",
     "uv": "several",
     "ccache": "alone made several",
-    "create": "alone made listed watched several saved evicted",
+    "create": "alone made listed watched several saved evicted returned chmod-dir",
     "create-guest": "several",
     "create-sync": "alone",
-    "append-sync": "alone turns",
+    "append-sync": "alone turns chmod-file",
     "rename": "alone used several racing turns evicted",
     "mkdir": "several",
     "unlink": "several",
@@ -205,6 +293,7 @@ PAIRS = {
     "queue": "several racing",
     "publish": "racing",
     "loader": "made growing",
+    "stat": "made settled",
     "sqlite": "alone turns saved evicted",
     "sqlite-wal": "alone racing turns",
     "checkpoint": "evicted",

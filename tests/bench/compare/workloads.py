@@ -21,11 +21,13 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, BinaryIO
 
 TREE_FILES = 200
 C_FILES = 12
+GUEST_UID = 1001
 
 
 def content(key: str, size: int = 2000) -> bytes:
@@ -84,6 +86,17 @@ class Program:
         )
         if result.returncode:
             raise ChildProcessError(f"exit code {result.returncode}: {result.stdout[-200:]}")
+
+    def chmod(self, path: str, mode: int) -> None:
+        os.chmod(path, mode)
+
+    def open_as_guest(self, path: str) -> None:
+        """Only the user changes, so the mode's bits for the group apply."""
+        os.seteuid(GUEST_UID)
+        try:
+            os.close(os.open(path, os.O_RDONLY))
+        finally:
+            os.seteuid(0)
 
     @contextmanager
     def surviving_errors(self) -> Iterator[None]:
@@ -338,6 +351,24 @@ class Loader(Tasks):
         expect(f"the existence of {key}.label", os.path.exists(f"{key}.label"), False)
 
 
+class Stat(Program):
+    """Keeps checking a few files for changes, as a server that reloads its modules does."""
+
+    count = 2000
+    MODULES = keys("modules/module", 5)
+
+    def set_up(self) -> None:
+        os.mkdir("modules")
+        for path in self.MODULES:
+            write(path, content(path))
+
+    def run(self, name: str, count: int) -> None:
+        for path in islice(cycle(self.MODULES), count):
+            expect(f"the size of {path}", os.stat(path).st_size, len(content(path)))
+
+    check = run
+
+
 class Sqlite(Tasks):
     """A service with an open log, which commits a row per task, and reconnects after errors."""
 
@@ -554,6 +585,7 @@ PROGRAMS: dict[str, Program] = {
     "queue": Queue(),
     "publish": Publish(),
     "loader": Loader(),
+    "stat": Stat(),
     "sqlite": Sqlite("DELETE"),
     "sqlite-wal": Sqlite("WAL"),
     "checkpoint": Checkpoint(),
