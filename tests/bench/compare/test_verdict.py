@@ -10,7 +10,8 @@ PRICE = Price("0.7.0", ROW, "trips", 2, "it is safer")
 
 
 def sample(problem: str = "", **counts: float) -> Sample:
-    return Sample({"trips": 100, "requests": 100, "KiB": 1000, "errors": 0} | counts, 1, problem)
+    usual = {"trips": 100, "requests": 100, "KiB": 1000, "FUSE": 1000, "errors": 0}
+    return Sample(usual | counts, 1, problem)
 
 
 def is_worse(old: Sample, *new: Sample) -> bool:
@@ -27,6 +28,14 @@ class Thresholds(unittest.TestCase):
     def test_a_small_cost_may_rise_by_the_noise(self) -> None:
         self.assertFalse(is_worse(sample(trips=0), sample(trips=5)))
         self.assertTrue(is_worse(sample(trips=0), sample(trips=5.5)))
+
+    def test_fuse_requests_count_even_if_no_other_cost_rises(self) -> None:
+        self.assertFalse(is_worse(sample(), sample(FUSE=1250)))
+        self.assertTrue(is_worse(sample(), sample(FUSE=1251)))
+
+        # The kernel's cache expires by the clock, so a slow run repeats a few lookups.
+        self.assertFalse(is_worse(sample(FUSE=8), sample(FUSE=28)))
+        self.assertTrue(is_worse(sample(FUSE=8), sample(FUSE=29)))
 
     def test_errors_must_rise_clearly(self) -> None:
         self.assertFalse(is_worse(sample(), sample(errors=2)))

@@ -10,13 +10,13 @@ import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from delay import TapHost
-from hosts import make_scratch, make_switch, run, wait_for
+from hosts import Host, make_scratch, make_switch, run, wait_for
 from lockstep import Network
 from systems import METRICS_PORT, Comparison
 from verdict import Sample
@@ -35,6 +35,15 @@ NEIGHBOR_PAUSE_STEPS, ROUND_PAUSE_STEPS = 10, 2
 
 class Failure(Exception):
     """The row cannot continue."""
+
+
+def request_counts(host: Host, process: str) -> dict[str, int]:
+    """The requests that the host's `node` or `mount` has served so far, by operation."""
+    pattern = rf'^dfs_{process}_request_duration_seconds_count\{{operation="(\w+)"\}} (\d+)$'
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{host.address}:{METRICS_PORT}/metrics", timeout=60) as page:
+        counts = re.findall(pattern, page.read().decode(), re.MULTILINE)
+    return {kind: int(count) for kind, count in counts}
 
 
 class Job:
@@ -137,7 +146,8 @@ class Testbed(Comparison):
         """Starts a worker in the shared tree, by default on a new host."""
         if not host:
             self.clients.append(host := self.add_host())
-            host.client = host.start(*self.mount_command, host.point)
+            metrics = [f"--http={host.address}:{METRICS_PORT}"] if self.is_dfs else []
+            host.client = host.start(*self.mount_command, *metrics, host.point)
             wait_for("the mount", host.point.is_mount)
 
         self.jobs.append(Job(host, self.name, host.point / "tree"))
@@ -157,14 +167,19 @@ class Testbed(Comparison):
             return 0
 
         total = 0
-        pattern = r'^dfs_node_request_duration_seconds_count\{operation="(\w+)"\} (\d+)$'
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         for host in self.hosts:
-            with opener.open(f"http://{host.address}:{METRICS_PORT}/metrics", timeout=60) as page:
-                counts = re.findall(pattern, page.read().decode(), re.MULTILINE)
-            total += sum(int(count) for kind, count in counts if kind not in NOT_FOR_THE_LEADER)
+            counts = request_counts(host, "node").items()
+            total += sum(count for kind, count in counts if kind not in NOT_FOR_THE_LEADER)
 
         return total - RENEWALS_PER_SECOND * len(self.clients) * time.monotonic()
+
+    def fuse_requests(self, jobs: Collection[Job]) -> int:
+        """A running total of the kernel's requests to the mounts of these jobs."""
+        if not self.is_dfs:
+            return 0
+
+        hosts = {job.host for job in jobs}
+        return sum(sum(request_counts(host, "mount").values()) for host in hosts)
 
     def measure(self, *sequences: Sequence[Round], beside: tuple[Job, str] | None = None) -> None:
         """Runs the sequences concurrently, each followed by a sync, and records their cost.
@@ -175,9 +190,10 @@ class Testbed(Comparison):
         jobs = {job for job, _, _ in rounds}
         self.checks += [(name, count) for _, name, count in rounds]
 
-        def totals() -> tuple[float, int, int]:
+        def totals() -> tuple[float, int, int, int]:
             received = sum(self.network.bytes_received[job.host] for job in jobs)
-            return self.requests(), received, sum(job.failed_calls for job in jobs)
+            failed_calls = sum(job.failed_calls for job in jobs)
+            return self.requests(), received, self.fuse_requests(jobs), failed_calls
 
         before = totals()
         self.network.is_stepping = True
@@ -186,7 +202,7 @@ class Testbed(Comparison):
             pause = ROUND_PAUSE_STEPS if beside else 0
             steps = sum(pool.map(lambda it: self.run_rounds(it, pause), sequences))
         self.network.is_stepping = False
-        requests, received, failed_calls = (new - old for new, old in zip(totals(), before))
+        requests, received, fuse, failed_calls = (new - old for new, old in zip(totals(), before))
 
         self.sample.operations = sum(count for _, _, count in rounds)
         self.sample.counts = {
@@ -195,6 +211,8 @@ class Testbed(Comparison):
             "KiB": round(received / 1024),
             "errors": failed_calls,
         }
+        if self.is_dfs:
+            self.sample.counts["FUSE"] = fuse
 
     def race(self, rounds: Sequence[Round]) -> None:
         """Runs the rounds concurrently, without steps. Costs then vary, so only errors count."""

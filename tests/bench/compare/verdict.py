@@ -4,11 +4,11 @@ import statistics
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-MEASURES = ["trips", "requests", "KiB", "errors"]
+MEASURES = ["trips", "requests", "KiB", "FUSE", "errors"]
 COST_FACTOR_MAX = 1.25
 ERRORS_FACTOR_MAX = 2
 # Smaller differences are within what timers and heartbeats add to a row.
-NOISE = {"trips": 5, "requests": 15, "KiB": 64, "errors": 2}
+NOISE = {"trips": 5, "requests": 15, "KiB": 64, "FUSE": 20, "errors": 2}
 
 
 @dataclass
