@@ -43,6 +43,11 @@ impl Cluster {
         Self::start_with(count, Options::default())
     }
 
+    /// As [`Cluster::start`], for a cluster that every user may connect to.
+    pub fn start_insecure(count: usize) -> Self {
+        Self::start_with(count, Options { extra: vec!["--insecure"], ..Options::default() })
+    }
+
     /// As [`Cluster::start`], with options.
     pub fn start_with(count: usize, options: Options) -> Self {
         let mut cluster = Cluster { nodes: Vec::new(), options, temp: TempDir::new() };

@@ -133,7 +133,7 @@ fn contents(root: &Path) -> String {
 
 fn compare_with_rsync(user: u32) {
     let seed = dfs_test_support::seeds(1..2).start;
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_insecure(1);
     let mount = Mount::new(&cluster);
     let local = tmpfs();
     let [root, dfs, by_rsync, by_get] =

@@ -559,7 +559,7 @@ fn tolerates_changing_source() {
 fn non_root_copy_reports_skipped_files() {
     require!(Root);
     const USER: u32 = 2345;
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_insecure(1);
     let local = TempDir::new();
     fs::set_permissions(local.path(), fs::Permissions::from_mode(0o777)).unwrap();
     let source = local.path().join("src");

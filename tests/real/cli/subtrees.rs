@@ -271,7 +271,8 @@ fn fork_snapshot_diff_and_remove() {
 #[test]
 fn ownership_checks_and_full_cluster() {
     require!(Fuse);
-    let cluster = Cluster::start_with(1, Options { memory: "64MiB", ..Options::default() });
+    let extra = vec!["--insecure"];
+    let cluster = Cluster::start_with(1, Options { memory: "64MiB", extra, ..Options::default() });
     let mount = Mount::new(&cluster);
     wait_for_fork_support(&cluster);
     let programs = TempDir::new();

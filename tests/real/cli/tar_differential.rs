@@ -82,7 +82,7 @@ struct Setup {
 
 impl Setup {
     fn new() -> Self {
-        let cluster = Cluster::start(1);
+        let cluster = Cluster::start_insecure(1);
         let mount = Mount::new(&cluster);
         let scratch = tempfile::tempdir().unwrap();
         fs::set_permissions(scratch.path(), Permissions::from_mode(0o755)).unwrap();

@@ -316,7 +316,9 @@ fn acl_grants_access_to_snapshots() {
 #[test]
 fn recursive_removal_includes_snapshots() {
     require!(Fuse);
-    let (cluster, mount) = start();
+    let extra = vec!["--one-release", "--insecure"];
+    let cluster = Cluster::start_with(1, dfs_test_support::Options { extra, ..Default::default() });
+    let mount = Mount::new(&cluster);
     populate(mount.path());
     chown(mount.path().join("tree/sub/file"), Some(OTHER_USER.uid), None).unwrap();
     let programs = TempDir::new();

@@ -294,7 +294,7 @@ const DEFAULT_SOCKETS: &str = r#"
 #[test]
 fn socket_is_in_a_private_directory_and_its_absence_is_reported() {
     require!(Fuse, Fusermount, UtilLinux);
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_insecure(1);
     let mut script = Command::new("unshare");
     script.args(["--mount", "bash", "-euxc", DEFAULT_SOCKETS, "bash"]);
     let output = script.arg(program("dfs-mount")).arg(cluster.addresses()).output().unwrap();
