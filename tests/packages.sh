@@ -65,7 +65,8 @@ inside dfs doctor
 
 echo "== names"
 inside grep '^hosts:.*myhostname' /etc/nsswitch.conf
-inside systemd-run --quiet --unit=second dfs-node --listen 127.0.0.1:7401 --join here --memory 0
+inside systemd-run --quiet --unit=second --uid=dfs \
+    dfs-node --listen 127.0.0.1:7401 --join here --memory 0
 until inside dfs --nodes here status | grep -q 127.0.0.1:7401; do
     inside systemctl is-active --quiet second || fail "the second node ended"
     sleep 0.2
@@ -82,6 +83,14 @@ inside sh -c 'echo "127.0.0.1:7400 /mnt/dfs dfs _netdev,nofail 0 0" >>/etc/fstab
 inside mount /mnt/dfs
 inside sh -c 'echo hello >/mnt/dfs/f'
 inside findmnt /mnt/dfs
+
+echo "== other users work only through the mount"
+as() { inside setpriv --reuid="$1" --clear-groups --regid=65534 "${@:2}"; }
+[[ $(as dfs dfs cat /hello) == hello ]] || fail "the user dfs is refused"
+said=$(as nobody dfs cat /hello 2>&1) && fail "another user is served"
+[[ $said == *"serves only its own user and root"* ]] || fail "$said"
+[[ $(as nobody cat /mnt/dfs/f) == hello ]] || fail "another user cannot use the mount"
+as nobody dfs du /mnt/dfs/f
 
 echo "== the timer saves, and what is removed comes back"
 inside systemctl is-enabled --quiet dfs-save.timer && fail "nobody has asked for saves"

@@ -72,8 +72,8 @@ pub struct Args {
     /// when it changes
     #[arg(long, value_name = "FILE", env = "DFS_SECRET_FILE", hide_env_values = true)]
     pub secret_file: Option<PathBuf>,
-    /// Allow a non-loopback address without a secret: anyone who can reach the port can read and
-    /// write all data
+    /// Serve everybody without a secret: anyone who can reach the port can read and write all data.
+    /// Otherwise a node without a secret must be on loopback, and serves only its own user and root
     #[arg(long)]
     pub insecure: bool,
     /// Let clients corrupt chunks on this node (`dfs debug`), to test repair
@@ -177,7 +177,8 @@ pub struct Options {
     pub debug_faults: bool,
     /// Assume that no node of an older release will join.
     pub one_release: bool,
-    /// If set, the node authenticates its peers and encrypts all traffic.
+    /// If set, the node authenticates its peers and encrypts all traffic. Otherwise, on loopback or
+    /// a Unix socket, it serves only its own user and root.
     pub secret: Option<SecretFile>,
     /// Returns freed memory to the system. Set this only if the node has the process to itself.
     pub return_memory: Option<fn()>,

@@ -50,6 +50,7 @@ pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), 
     }
     let extras = Extras {
         replicas: matches.get_one("replicas").copied().filter(|_| unused.is_given("replicas")),
+        is_insecure: matches.get_flag("insecure"),
         warnings: unused.warnings,
         count: *matches.get_one("count").expect("--count has a default"),
         linger: matches.get_one("linger").copied(),

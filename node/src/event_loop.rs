@@ -161,6 +161,10 @@ pub(crate) fn serve_with_extras(
     net.set_secret(options.secret.clone());
     let listen =
         net.listen(&options.listen).map_err(|error| cannot_listen(&options.listen, &error))?;
+    let is_private = options.secret.is_none() && !extras.is_insecure && listen.is_local();
+    if is_private {
+        dfs_runtime::internal::keep_private(&mut net)?;
+    }
     let mut config = NodeConfig {
         rate: options.rate,
         zone: options.zone.clone(),
@@ -207,7 +211,7 @@ pub(crate) fn serve_with_extras(
     // Local-only nodes do not prefault: they are mostly for tests, where many share one machine.
     let prefaults = freed.is_some() && options.memory > 0 && !is_local;
     let prefaulter = prefaults.then(|| Prefaulter::new(clock::now(), options.memory));
-    let http = options.http.as_ref().map(bind_http).transpose()?;
+    let http = options.http.as_ref().map(|http| bind_http(http, is_private)).transpose()?;
     let housekeeping = Housekeeping {
         freed,
         prefaulter,
@@ -243,9 +247,12 @@ fn report_unknown_hosts(start: &Start) {
     let _ = std::thread::Builder::new().name("names".into()).spawn(report);
 }
 
-fn bind_http(address: &Address) -> Result<HttpServer, String> {
-    let (http, actual) = HttpServer::bind(address)
+fn bind_http(address: &Address, is_private: bool) -> Result<HttpServer, String> {
+    let (mut http, actual) = HttpServer::bind(address)
         .map_err(|error| cannot_listen(address, &error).replace("--listen", "--http"))?;
+    if is_private && address.is_local() {
+        dfs_runtime::internal::keep_pages_private(&mut http);
+    }
     tracing::info!(http = %actual, "serving the status page and metrics");
     Ok(http)
 }

@@ -14,6 +14,8 @@ pub struct Extras {
     pub saves: Option<SaveOptions>,
     /// `--replicas`, if it was given.
     pub replicas: Option<u8>,
+    /// `--insecure`: without a secret, serve other users too.
+    pub is_insecure: bool,
     /// About settings that have no effect.
     pub warnings: Vec<String>,
 }

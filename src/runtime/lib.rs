@@ -33,22 +33,26 @@ pub mod internal {
     pub use crate::discovery::fuse_server::{resolve_parent, serves};
     pub use crate::discovery::host_name::{loopback_warning, resolve_name};
     pub use crate::discovery::large_packets::drops_large_packets;
+    pub use crate::discovery::mount_identity::{
+        CLUSTER_ATTRIBUTE, cluster_of, listed_nodes, own_process_of,
+    };
     pub use crate::discovery::mounted::{
-        CLUSTER_ATTRIBUTE, admits, choose_from_here, choose_mounted, cluster_of, listed_nodes,
-        own_process_of, passed_over, secret_in, working_mount,
+        admits, choose_from_here, choose_mounted, passed_over, secret_in, working_mount,
     };
     pub use crate::discovery::published::published_by;
     pub use crate::discovery::running::may_be_running;
+    pub use crate::discovery::strangers::check_discovered;
     pub use crate::escapes::unescape;
+    pub use crate::http::server::keep_pages_private;
     pub use crate::http::status::state_text;
     pub use crate::job_secret::{inherited_job, is_among, job_variables, secret_for};
     pub use crate::monitor_key::{monitor_key, write_monitor_key};
-    pub use crate::net::connect::is_refusal;
+    pub use crate::net::connect::{is_refusal, keep_private};
     pub use crate::net::fork::{Process, close_sockets_in_children};
     pub use crate::net::inherited::known_hosts;
     pub use crate::net::liveness::{Liveness, TcpState, Verdict};
     pub use crate::net::resolver::inherit_hosts;
-    pub use crate::net::unreachable::{log_unreachable_nodes, unreachable_nodes};
+    pub use crate::net::unreachable::{log_unreachable_nodes, unreachable_nodes, user_refusal};
     pub use crate::oom::{adjust_oom_score, avoid_oom_killer};
     #[cfg(feature = "programs")]
     pub use crate::options::{

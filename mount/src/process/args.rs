@@ -126,7 +126,7 @@ struct RawArgs {
     /// environment: DFS_SECRET_FILE]
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Connect without a secret
+    /// Connect without a secret, and show the pages of --http to every user
     #[arg(long, conflicts_with = "secret_file")]
     insecure: bool,
     /// Log level (error, warn, info, debug, trace) or filter; RUST_LOG overrides it
@@ -406,6 +406,8 @@ pub(crate) struct ExtraArgs {
     /// Tells the options that were given from defaults.
     pub matches: ArgMatches,
     pub placement: Option<Placement>,
+    /// Set once the nodes have been searched for, because the user named none.
+    pub are_nodes_discovered: bool,
 }
 
 /// Like [`parse`], for the options in [`ExtraArgs`].
@@ -416,6 +418,7 @@ pub(crate) fn parse_extra(
     let (raw, matches) = with_long_options(words.to_vec())?;
     let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
     Ok(ExtraArgs {
+        are_nodes_discovered: false,
         max_replicas: raw.max_replicas,
         keep_submounts: raw.keep_submounts,
         compress: raw.compress,

@@ -9,6 +9,7 @@
 use std::ffi::{CStr, OsStr};
 use std::io::{self, Write};
 use std::mem;
+use std::net::IpAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -33,7 +34,10 @@ use dfs_runtime::discovery::local_node;
 use dfs_runtime::discovery::probe::{self, Unreachable};
 use dfs_runtime::entropy;
 use dfs_runtime::http::server::HttpServer;
-use dfs_runtime::internal::{log_unreachable_nodes, loopback_warning, unreachable_nodes};
+use dfs_runtime::internal::{
+    check_discovered, keep_pages_private, log_unreachable_nodes, loopback_warning, resolve_name,
+    unreachable_nodes, user_refusal,
+};
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -128,7 +132,7 @@ fn fail(message: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
+fn start(mut args: Args, mut extra: ExtraArgs) -> Result<(), String> {
     if args.options.remount {
         return remount::change(&args.point, &args.options);
     }
@@ -155,6 +159,7 @@ fn start(mut args: Args, extra: ExtraArgs) -> Result<(), String> {
     // Embedded nodes need the secret itself, while a plain mount can use a derived key.
     let open = match &mut args.cluster {
         Cluster::Nodes(nodes) => {
+            extra.are_nodes_discovered = nodes.is_empty();
             (*nodes, args.secret_file) =
                 local_node::choose(mem::take(nodes), args.secret_file.take())?;
             args.secret_file.take_if(|_| args.insecure);
@@ -266,11 +271,16 @@ fn run(
         }
     };
     args.http.iter().try_for_each(|http| check_exposure(http, &nodes, secret.is_some()))?;
+    let is_private = |http: &Address| {
+        secret.is_none() && !args.insecure && is_loopback(http) && nodes.iter().all(is_loopback)
+    };
+    let http =
+        args.http.clone().map(|address| HttpOptions { is_private: is_private(&address), address });
     // A replacement listens only once it serves the mount, so that its pages can be a readiness
     // probe. Its predecessor may also be using the address.
     let (early_http, late_http) = match extra.replace {
-        true => (None, args.http.clone()),
-        false => (args.http.as_ref().map(listen).transpose()?, None),
+        true => (None, http),
+        false => (http.as_ref().map(listen).transpose()?, None),
     };
     let (cluster_lost_sender, cluster_lost) = bounded(1);
     let (remote, server_thread) =
@@ -334,6 +344,11 @@ fn check_exposure(http: &Address, nodes: &[Address], has_secret: bool) -> Result
     Ok(())
 }
 
+/// Like [`Address::is_local`], but also for other names of a loopback address.
+fn is_loopback(address: &Address) -> bool {
+    address.is_local() || resolve_name(address).first().is_some_and(IpAddr::is_loopback)
+}
+
 /// Describes a cluster that responds but opens no session, for example because it has no leader.
 fn why_not_serving(report: &StatusReport) -> String {
     let problems = health::problems(report, None);
@@ -347,7 +362,14 @@ fn network_errors() -> String {
     unreachable_nodes().map_or(String::new(), |nodes| format!("; {nodes}"))
 }
 
-fn listen_when_free(http: &Address) -> HttpServer {
+/// Where to serve the status page and metrics, and to whom.
+struct HttpOptions {
+    address: Address,
+    /// Whether only this user and root may see them, as the nodes may require too.
+    is_private: bool,
+}
+
+fn listen_when_free(http: &HttpOptions) -> HttpServer {
     let mut quiet = Some(Timeout::new(limits::OP_TIMEOUT));
     loop {
         match listen(http) {
@@ -360,9 +382,12 @@ fn listen_when_free(http: &Address) -> HttpServer {
     }
 }
 
-fn listen(http: &Address) -> Result<HttpServer, String> {
-    let (http_server, actual) = HttpServer::bind(http)
+fn listen(HttpOptions { address: http, is_private }: &HttpOptions) -> Result<HttpServer, String> {
+    let (mut http_server, actual) = HttpServer::bind(http)
         .map_err(|error| format!("cannot listen on --http {http}: {error}; use another address"))?;
+    if *is_private {
+        keep_pages_private(&mut http_server);
+    }
     tracing::info!(http = %actual, "serving the status page and metrics");
     loopback_warning(http).inspect(|warning| tracing::warn!("--http {warning}; use 0.0.0.0"));
     Ok(http_server)
@@ -523,6 +548,10 @@ impl MountProcess {
         let map = self.join_cluster(nodes, start_over)?;
         log_unreachable_nodes(true);
         self.has_session = true;
+        // The node may have started while this process was waiting for one.
+        if extra.are_nodes_discovered && secret.is_none() {
+            check_discovered(nodes)?;
+        }
         if self.embedded.is_some() && !geteuid().is_root() {
             self.own_root().map_err(|status| format!("cannot set the owner of /: {status}"))?;
         }
@@ -718,6 +747,9 @@ impl MountProcess {
                 probe::unknown_hosts(nodes)
                     .map_or_else(network_errors, |hosts| format!("; {hosts}"))
             ),
+            Status::SecretMissing if let Some(refusal) = user_refusal(nodes) => {
+                format!("the cluster at {} rejected the mount: {refusal}", tried())
+            }
             // Also suggest `-o secret=`, because `--secret-file` is not available through mount(8)
             // or fstab.
             Status::SecretMissing => {

@@ -8,7 +8,7 @@ use dfs_proto::health::{self, Code};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::{local_node, probe};
-use dfs_runtime::internal::unreachable_nodes;
+use dfs_runtime::internal::{check_discovered, unreachable_nodes, user_refusal};
 use dfs_runtime::secret::SecretFile;
 
 use crate::args::Global;
@@ -51,6 +51,11 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
                 why.unwrap_or_else(|| error.status.to_string())
             ))
         }
+        Status::SecretMissing | Status::AccessDenied
+            if let Some(refusal) = user_refusal(&global.nodes) =>
+        {
+            Failure::new(format!("cannot use the cluster at {list}: {refusal}"))
+        }
         Status::SecretMissing if global.named.is_empty() => match local_node::unreadable_secret() {
             Some(file) => Failure::new(format!(
                 "cannot use the cluster at {list}: you cannot read its secret, {}; run this as \
@@ -66,10 +71,15 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
 }
 
 /// Fails early if every node address is unresolvable, unreachable or has no listener. Allows time
-/// for a node that is still starting.
+/// for a node that is still starting, but does not accept another user's by default.
 pub fn check_listeners(global: &Global) -> Result<(), Failure> {
     let Some(found) = probe::why_unreachable(&global.nodes, global.op_timeout) else {
-        return Ok(());
+        let is_trusted = !global.named.is_empty() || global.secret_file.is_some();
+        return if is_trusted {
+            Ok(())
+        } else {
+            check_discovered(&global.nodes).map_err(Failure::new)
+        };
     };
     let advice = match local_node::opaque_root_mount().filter(|_| global.named.is_empty()) {
         Some(directory) => format!(

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::probe;
-use dfs_runtime::internal::{choose_from_here, secret_for, secret_in, working_mount};
+use dfs_runtime::internal::{
+    check_discovered, choose_from_here, secret_for, secret_in, working_mount,
+};
 use dfs_runtime::options::parse_addresses;
 use dfs_runtime::secret::SecretFile;
 
@@ -58,12 +60,18 @@ fn search(
             _ => Some(inherited),
         }
     });
+    let is_named = !nodes.is_empty();
+    // A key authenticates the node, so the search need not avoid other users' nodes.
+    let secret = secret.or_else(|| Some(options.secret.as_ref()?.path().into()));
     let (nodes, secret) = choose_from_here(nodes, secret).map_err(invalid)?;
     if options.secret.is_none() {
         options.secret = secret.as_deref().map(SecretFile::open).transpose().map_err(invalid)?;
     }
-    match probe::why_unreachable(&nodes, options.op_timeout) {
-        Some(found) => Err(Error { status: Status::Unavailable, context: found.why }),
-        None => Ok((nodes, options)),
+    if let Some(found) = probe::why_unreachable(&nodes, options.op_timeout) {
+        return Err(Error { status: Status::Unavailable, context: found.why });
     }
+    if !is_named && options.secret.is_none() {
+        check_discovered(&nodes).map_err(invalid)?;
+    }
+    Ok((nodes, options))
 }

@@ -45,6 +45,7 @@ use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage,
 };
+use dfs_runtime::internal::user_refusal;
 use dfs_runtime::secret::SecretFile;
 
 pub(crate) use self::access::ACTS_AS_ROOT;
@@ -168,6 +169,11 @@ impl Client {
             Ok(Ok(())) => Ok(client),
             Err(Status::Unavailable) if session.state.is_over_limit.load(Ordering::SeqCst) => {
                 Err(context(TOO_MANY_SESSIONS))
+            }
+            // The text of that status would ask for a secret that does not exist.
+            Ok(Err(Status::SecretMissing)) if let Some(refusal) = user_refusal(nodes) => {
+                let context = format!("connect to the cluster at {list} ({refusal})");
+                Err(Error { status: Status::AccessDenied, context })
             }
             Ok(Err(status)) | Err(status) => Err(context(status)),
         }

@@ -65,7 +65,8 @@ pub enum FrameKind {
     /// The first frame each way if the sender has a secret. It carries a Hello, encrypted.
     Handshake,
     /// Tells the dialer why it is rejected, when the acceptor cannot or must not send a Hello. The
-    /// request ID holds the status number.
+    /// request ID holds the status number. With `SecretMissing`, a body of one byte means that the
+    /// acceptor has no secret, and does not serve the dialer's user.
     Refusal,
     /// Probes the acceptor's protocol version, which appears in the header of any response. Encoded
     /// as an empty Hello with the unused version 0.

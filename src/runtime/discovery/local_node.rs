@@ -7,21 +7,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dfs_proto::address;
 use dfs_proto::types::{Address, ClusterId};
 
 use super::cluster_record::{LocalCluster, LocalClusters, PUBLISH_TIMEOUT};
+use super::installed::{CONFIG_FILE, listen_address};
+use super::mount_identity::{mounted_by_root, root_owned_mounts};
 use super::probe;
+use super::strangers::{refuses_user, stranger_at, without_strangers};
 use crate::config_file::settings;
-use crate::mountinfo::{self, MountEntry};
+use crate::mountinfo;
 use crate::net::private_socket;
-use crate::options::DEFAULT_ADDRESS;
 use crate::secret::SecretFile;
 use crate::text;
 use crate::timeout::Timeout;
 
-/// The configuration of the system-wide node installed by the package.
-const CONFIG_FILE: &str = "/etc/dfs/node.conf";
 /// Polling interval while waiting for a starting node to join a cluster.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -35,7 +34,7 @@ pub(super) type Seeds = (Vec<Address>, Option<PathBuf>);
 /// 3. a cluster in which the current user runs a node or mount;
 /// 4. a cluster mounted by root.
 ///
-/// Fails if the choice is ambiguous.
+/// Fails if the choice is ambiguous, or if there is no secret and only another user's node.
 pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, String> {
     let secret = secret.map(|file| std::path::absolute(&file).unwrap_or(file));
     if !nodes.is_empty() {
@@ -43,9 +42,9 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, Str
     }
     let mut timeout = Timeout::new(PUBLISH_TIMEOUT);
     loop {
-        let default = find(Vec::new(), secret.clone());
-        if default.0.iter().any(probe::is_listening) && !yields_to_own_cluster(&default) {
-            return Ok(default);
+        let default = defaults(secret.clone());
+        if let Some(running) = if_usable(&default) {
+            return Ok(running);
         }
         let LocalClusters { mut clusters, is_node_starting } = LocalClusters::find();
         // In `dfs-node & dfs put`, the user means the new node even if another cluster exists.
@@ -54,7 +53,7 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, Str
             continue;
         }
         // The node may have started while we were reading the records.
-        if default.0.iter().any(probe::is_listening) && !yields_to_own_cluster(&default) {
+        if if_usable(&default).is_some() {
             continue;
         }
         clusters.retain(|_, local| secret.is_none() || !local.secrets.is_empty());
@@ -72,15 +71,40 @@ pub fn choose(nodes: Vec<Address>, secret: Option<PathBuf>) -> Result<Seeds, Str
                 probe::clusters(&local.nodes, file.and_then(|file| SecretFile::open(file).ok()))
             });
         }
-        return Ok(choose_cluster(candidates, secret)?.unwrap_or(default));
+        return trusted(choose_cluster(candidates, secret)?.unwrap_or(default));
     }
 }
 
-/// Whether the seeds are those of a system-wide node for which the user has no key, while the user
+/// Leaves out other users' nodes, unless a secret will authenticate them.
+pub(super) fn trusted((nodes, secret): Seeds) -> Result<Seeds, String> {
+    let nodes = if secret.is_some() { nodes } else { without_strangers(nodes)? };
+    Ok((nodes, secret))
+}
+
+/// The default seeds, if a node that the user may use is listening there.
+fn if_usable(default: &Seeds) -> Option<Seeds> {
+    let is_listening = |(nodes, _): &Seeds| nodes.iter().any(probe::is_listening);
+    let seeds = without_foreign_port(default.clone());
+    (is_listening(&seeds) && !yields_to_own_cluster(&seeds)).then_some(seeds)
+}
+
+fn without_foreign_port((mut nodes, secret): Seeds) -> Seeds {
+    nodes.retain(|node| secret.is_some() || stranger_at(node).is_none());
+    (nodes, secret)
+}
+
+/// Whether the seeds are those of a system-wide node that does not admit the user, while the user
 /// runs a node or mount.
 fn yields_to_own_cluster((nodes, secret): &Seeds) -> bool {
-    let is_locked = secret.is_none() && unreadable_secret().is_some();
-    is_locked && *nodes != [private_socket::node()] && !LocalClusters::find().clusters.is_empty()
+    if secret.is_some() || *nodes == [private_socket::node()] {
+        return false;
+    }
+    if unreadable_secret().is_none() && !refuses_user(nodes) {
+        return false;
+    }
+
+    let own = LocalClusters::find();
+    own.is_node_starting || !own.clusters.is_empty()
 }
 
 /// Regroups the nodes by their current cluster ID, as returned by `identify`. A mount's record can
@@ -140,24 +164,6 @@ fn choose_cluster(
     Ok(Some((cluster.nodes, secret)))
 }
 
-/// Returns the clusters that root has mounted. Other users' mounts are not trusted, since they
-/// could point anywhere.
-pub(super) fn mounted_by_root(table: &[MountEntry]) -> Vec<LocalCluster> {
-    let sources: BTreeSet<Vec<Address>> =
-        root_owned_mounts(table).filter_map(|(_, nodes)| nodes).collect();
-    let cluster = |nodes| LocalCluster { nodes, secrets: BTreeSet::new() };
-    sources.into_iter().map(cluster).collect()
-}
-
-/// Returns root's dfs mount points, each with the node addresses from its source field.
-fn root_owned_mounts(table: &[MountEntry]) -> impl Iterator<Item = (&Path, Option<Vec<Address>>)> {
-    table.iter().filter(|mount| mount.is_dfs() && mount.user() == Some(0)).map(|mount| {
-        // Require a port, because a bare name could be an arbitrary `-o fsname=`.
-        let addresses = mount.source.split(',').map(|text| address::parse(text, None).ok());
-        (mount.point.as_path(), addresses.collect())
-    })
-}
-
 /// Returns the path of a dfs mount that was created by root and whose node addresses are not shown
 /// in the mount table. Always `None` if the current user is root.
 pub fn opaque_root_mount() -> Option<String> {
@@ -169,10 +175,18 @@ pub fn opaque_root_mount() -> Option<String> {
 
 /// Returns the default seed nodes and secret file. In order of precedence: the values given by the
 /// user, the node on the user's private Unix socket, the system-wide node, and the default port.
+/// Without a secret, the default port is left out if another user's node listens there.
 pub fn find(nodes: Vec<Address>, secret: Option<PathBuf>) -> Seeds {
     if !nodes.is_empty() {
         return (nodes, secret);
     }
+    match without_foreign_port(defaults(secret)) {
+        (nodes, secret) if nodes.is_empty() => (vec![private_socket::node()], secret),
+        seeds => seeds,
+    }
+}
+
+fn defaults(secret: Option<PathBuf>) -> Seeds {
     let nodes = private_socket::default_nodes(secret.as_deref());
     if nodes == [private_socket::node()] {
         return (nodes, secret);
@@ -206,11 +220,7 @@ fn use_installed_node(
     is_readable: impl Fn(&Path) -> bool,
 ) -> Seeds {
     let value = |name: &str| settings(text).find(|setting| setting.is(name))?.value;
-    // A node that has a secret and no address listens at the default port.
-    let listen = value("listen").or(value("secret-file").and(Some(DEFAULT_ADDRESS)));
-    let Some(address) = listen.and_then(|listen| listen.parse().ok()) else {
-        return (nodes, secret);
-    };
+    let Some(address) = listen_address(text) else { return (nodes, secret) };
     let installed = || value("secret-file").map(PathBuf::from).filter(|file| is_readable(file));
     let secret = secret.or_else(installed);
     nodes.pop();

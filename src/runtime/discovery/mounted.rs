@@ -1,30 +1,25 @@
 //! Finds the cluster behind a mount, so that a command typed in that mount acts on its files.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CString;
+use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io, slice, thread};
 
 use dfs_proto::internal::mount_commands;
-use dfs_proto::limits;
 use dfs_proto::types::{Address, ClusterId};
 use nix::errno::Errno;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
 
-use super::cluster_record::{LocalClusters, own_dfs_processes};
-use super::fuse_server::serves;
+use super::cluster_record::LocalClusters;
 use super::local_node::{self, Seeds};
+use super::mount_identity::{ask, cluster_of, listed_nodes};
 use super::probe;
-use super::published::published_by;
 use crate::mountinfo::{self, MountEntry};
+use crate::net::unreachable::user_refusal;
 use crate::options::{DEFAULT_ADDRESS, error_text, parse_addresses};
 use crate::secret::SecretFile;
-use crate::timeout::Timeout;
 
-/// The extended attribute in which a mount shows its cluster's ID. Linux checks no permissions for
-/// the `system` prefix, so reading it needs no attributes, and works while the cluster is down.
-pub const CLUSTER_ATTRIBUTE: &CStr = c"system.dfs.cluster";
 /// How often to greet nodes that do not answer in time.
 const PROBE_ROUNDS: usize = 3;
 const ADVICE: &str =
@@ -80,7 +75,12 @@ fn why_unusable(mount: &MountEntry, secret: Option<&Path>) -> String {
         Err(error) => return format!("but the key is unusable ({error}); {ADVICE}"),
     };
 
-    let answers = probe::greet(&known_nodes(mount), key);
+    let nodes = known_nodes(mount);
+    let answers = probe::greet(&nodes, key);
+    if let Some(refusal) = user_refusal(&nodes) {
+        return format!("but this needs a connection to its cluster, and {refusal}");
+    }
+
     let is_rejected = answers.values().any(|answer| *answer == Some(ClusterId(0)));
     match (is_rejected, secret) {
         (true, None) => "but this needs a key; pass one with --secret-file".into(),
@@ -127,11 +127,6 @@ pub fn admits(nodes: &[Address], secret: Option<&Path>) -> Option<bool> {
         }
     };
     (0..PROBE_ROUNDS).find_map(verdict)
-}
-
-/// The nodes that the mount table lists for `mount`, if root has mounted it.
-pub fn listed_nodes(mount: &MountEntry) -> Vec<Address> {
-    local_node::mounted_by_root(slice::from_ref(mount)).pop().unwrap_or_default().nodes
 }
 
 /// Like [`listed_nodes`], but asks the mount if its source is only a name.
@@ -183,48 +178,6 @@ fn is_in_detached_mount() -> bool {
         }
 }
 
-/// The process that serves a mount, and its cluster, if the current user can see them.
-pub fn own_process_of(mount: &MountEntry) -> Option<(u32, ClusterId)> {
-    let pids = own_dfs_processes().filter_map(|path| path.file_name()?.to_str()?.parse().ok());
-    pids.filter(|pid| serves(*pid, mount)).find_map(|pid| Some((pid, published_by(pid)?.0)))
-}
-
-/// The cluster that a mount serves. `None` if its process is out of sight, and of a release without
-/// [`CLUSTER_ATTRIBUTE`].
-pub fn cluster_of(mount: &MountEntry) -> io::Result<Option<ClusterId>> {
-    // The record can be read even while the process is stopped.
-    if let Some((_, cluster)) = own_process_of(mount) {
-        return Ok(Some(cluster));
-    }
-    match ask(mount, CLUSTER_ATTRIBUTE.into()) {
-        Ok(text) => Ok(u128::from_str_radix(&text, 16).ok().map(ClusterId)),
-        Err(error) if matches!(error.raw_os_error(), Some(libc::ENODATA | libc::ENOTSUP)) => {
-            Ok(None)
-        }
-        Err(error) => Err(error),
-    }
-}
-
-/// Reads a virtual attribute on another thread, because a call to a stopped mount has no timeout.
-fn ask(mount: &MountEntry, name: CString) -> io::Result<String> {
-    let (sender, answer) = crossbeam_channel::bounded(1);
-    let point = mount.point.clone();
-    thread::Builder::new().spawn(move || sender.send(read_attribute(&point, &name)))?;
-    Timeout::new(limits::OP_TIMEOUT).receive(&answer).ok_or(io::ErrorKind::TimedOut)?
-}
-
-#[expect(unsafe_code, reason = "a system call")]
-fn read_attribute(point: &Path, name: &CStr) -> io::Result<String> {
-    let path = CString::new(point.as_os_str().as_bytes())?;
-    let mut value = vec![0u8; 64 << 10]; // Linux allows no longer value.
-    let name = name.as_ptr();
-    // SAFETY: both strings end with NUL, and the length is that of the buffer.
-    let length =
-        unsafe { libc::getxattr(path.as_ptr(), name, value.as_mut_ptr().cast(), value.len()) };
-    let length = usize::try_from(length).map_err(|_| io::Error::last_os_error())?;
-    Ok(String::from_utf8_lossy(&value[..length]).into_owned())
-}
-
 /// Looks for the cluster in the places that [`local_node::choose`] trusts. The system-wide node
 /// goes first, because its secret may allow more than the key of the mount.
 fn seeds_of(cluster: ClusterId, mount: &MountEntry, secret: Option<PathBuf>) -> Option<Seeds> {
@@ -237,12 +190,12 @@ fn seeds_of(cluster: ClusterId, mount: &MountEntry, secret: Option<PathBuf>) -> 
     };
     let installed = || {
         let default = vec![DEFAULT_ADDRESS.parse().expect("a valid address")];
-        confirm(local_node::with_installed_node(default, secret.clone()))
+        confirm(local_node::trusted(local_node::with_installed_node(default, secret.clone())).ok()?)
     };
     let recorded = || {
         let local = LocalClusters::find().clusters.remove(&cluster)?;
         let secret = secret.clone().or_else(|| local.secret().cloned());
-        Some((local.nodes, secret))
+        local_node::trusted((local.nodes, secret)).ok()
     };
     // Without a key, the mount itself is the better way into a cluster that it does not list.
     let nodes = if secret.is_some() { known_nodes } else { listed_nodes };

@@ -14,6 +14,7 @@ use dfs_proto::countdown::Countdown;
 use dfs_proto::time::Time;
 use dfs_proto::types::Address;
 
+use crate::net::peer_user::{self, Refusal};
 use crate::net::stream::{Listener, Stream};
 
 /// Limits on concurrent connections, a connection's lifetime, and the request size.
@@ -107,9 +108,16 @@ enum Next {
 pub struct HttpServer {
     listener: Listener,
     is_on_loopback: bool,
+    /// See [`keep_pages_private`].
+    is_private: bool,
     /// Oldest first.
     connections: VecDeque<Connection>,
     poll_at: Time,
+}
+
+/// Makes a server on loopback or a Unix socket show its pages only to its own user and root.
+pub fn keep_pages_private(server: &mut HttpServer) {
+    server.is_private = true;
 }
 
 impl HttpServer {
@@ -118,7 +126,16 @@ impl HttpServer {
         let (listener, actual) = Listener::bind(address)?;
         let is_on_loopback = matches!(actual, Address::Tcp { .. }) && actual.is_local();
         let connections = VecDeque::new();
-        Ok((HttpServer { listener, is_on_loopback, connections, poll_at: Time(0) }, actual))
+        Ok((
+            HttpServer {
+                listener,
+                is_on_loopback,
+                is_private: false,
+                connections,
+                poll_at: Time(0),
+            },
+            actual,
+        ))
     }
 
     /// Time until the next poll is due, or `Duration::MAX` if there are no connections. New
@@ -143,7 +160,11 @@ impl HttpServer {
             }
             if connection.sending.is_none() && connection.has_request && responses_left > 0 {
                 responses_left -= 1;
-                let response = connection.process_request(self.is_on_loopback, &mut handler);
+                let response = connection.process_request(self.is_on_loopback, &mut |request| {
+                    let is_open = !self.is_private || is_probe(request.path);
+                    let refusal = if is_open { None } else { connection.refuse_stranger() };
+                    refusal.unwrap_or_else(|| handler(request))
+                });
                 connection.start_response(response);
             }
             let has_timed_out = connection.countdown.is_over(now);
@@ -232,6 +253,14 @@ impl Connection {
         })
     }
 
+    /// The response for a peer that is neither this process's user nor root.
+    fn refuse_stranger(&self) -> Option<HttpResponse> {
+        let stranger = peer_user::check_peer(&self.stream).err()?;
+        let refusal = Refusal::OtherUser;
+        let text = format!("This server has refused {stranger}: {refusal}\n");
+        Some(HttpResponse::text("403 Forbidden", text))
+    }
+
     fn start_response(&mut self, response: HttpResponse) {
         let mut sending = Sending { head: response.head(), body: response.body, sent: 0 };
         if self.request.starts_with(b"HEAD ") {
@@ -258,6 +287,11 @@ impl Connection {
         self.stream.finish_writing();
         Next::Close
     }
+}
+
+/// Whether the path is that of a probe, which reveals nothing and is open to everybody.
+fn is_probe(path: &str) -> bool {
+    matches!(path, "/healthz" | "/readyz")
 }
 
 /// Whether the `Host` header is `localhost` or an IP address, neither of which can be used for DNS

@@ -16,7 +16,8 @@ use nix::sys::resource::{Resource, getrlimit};
 use super::{
     ACCEPT_RETRY, ACCEPTS_PER_POLL_MAX, CONNECTIONS_MAX, DIAL_ERRORS_MAX, Net, unreachable,
 };
-use crate::net::connection::{Connection, Fault, Phase, connect_timeout};
+use crate::net::connection::{Connection, Distrust, Fault, Phase, connect_timeout};
+use crate::net::peer_user;
 use crate::net::resolver::Resolving;
 use crate::net::stream::{Stream, Target};
 use crate::options::error_text;
@@ -37,6 +38,19 @@ pub fn is_refusal(error: &io::Error) -> bool {
 
 fn is_shortage(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE))
+}
+
+/// Makes a `Net` that listens without a secret accept only its own user and root, and dial only
+/// their nodes on this machine. Fails if it could not recognize its own user.
+pub fn keep_private(net: &mut Net) -> Result<(), String> {
+    net.is_private = true;
+    net.listener.iter().try_for_each(peer_user::check_self).map_err(|stranger| {
+        format!(
+            "without a secret, a node serves only its own user and root, but here its own socket \
+             seems to belong to {stranger}; fix that, or add --secret-file FILE, or --insecure to \
+             admit every user"
+        )
+    })
 }
 
 impl Net {
@@ -122,18 +136,34 @@ impl Net {
     }
 
     fn note_dial_error(&mut self, address: String, error: &io::Error) {
-        if self.dial_errors.len() >= DIAL_ERRORS_MAX {
-            self.dial_errors.clear();
-        }
         if !is_shortage(error) {
             self.note_unreachable(&address, &error_text(error));
         }
-        self.dial_errors.insert(address, error_text(error));
+        self.set_dial_error(address, error_text(error));
+    }
+
+    fn set_dial_error(&mut self, address: String, error: String) {
+        if self.dial_errors.len() >= DIAL_ERRORS_MAX {
+            self.dial_errors.clear();
+        }
+        self.dial_errors.insert(address, error);
     }
 
     /// Records why a connection ends, if it is an outgoing one that was never established.
-    pub(super) fn note_failed_setup(&self, token: Token, reason: Status) {
+    pub(super) fn note_failed_setup(&mut self, token: Token, reason: Status) {
         let Some(connection) = self.connections.get(&token) else { return };
+        if let (Phase::AwaitingReply { .. }, Some(distrust)) =
+            (&connection.phase, &connection.distrust)
+        {
+            let (address, error) = (connection.peer.clone(), distrust.to_string());
+            let refusal = match distrust {
+                Distrust::Refused(refusal) => Some(*refusal),
+                Distrust::Peer(_) => None,
+            };
+            unreachable::record(&address, &error, refusal);
+            return self.set_dial_error(address, error);
+        }
+
         let error = match (&connection.phase, reason) {
             (Phase::Connecting { .. }, Status::TimedOut) => "connection timed out",
             (Phase::AwaitingReply { .. }, Status::TimedOut) => "connected, but no response",
@@ -147,7 +177,7 @@ impl Net {
 
     fn note_unreachable(&self, address: &str, error: &str) {
         let targets = self.resolver.describe(address).map(|targets| targets + ": ");
-        unreachable::record(address, &(targets.unwrap_or_default() + error));
+        unreachable::record(address, &(targets.unwrap_or_default() + error), None);
     }
 
     /// Forgets the failures of the addresses that have just answered.

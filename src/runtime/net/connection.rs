@@ -4,8 +4,8 @@
 //! In the handshake, each side identifies itself with a [`Hello`], starting with the dialer.
 
 use std::collections::VecDeque;
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use dfs_proto::level::Level;
@@ -23,6 +23,7 @@ use dfs_proto::wire::message::Body;
 use crate::net::counters::Counters;
 use crate::net::encryption::{Handshake, LinkKeys};
 use crate::net::liveness::Liveness;
+use crate::net::peer_user::{self, Refusal, Stranger};
 use crate::net::receive::{RawFrame, Receiver};
 use crate::net::send::Sender;
 use crate::net::stream::{Stream, Target};
@@ -68,6 +69,28 @@ impl From<Status> for Fault {
     }
 }
 
+/// Why two processes without a secret do not connect.
+#[derive(Debug)]
+pub(super) enum Distrust {
+    /// This side has refused the peer.
+    Peer(Stranger),
+    /// The peer has refused this side.
+    Refused(Refusal),
+}
+
+impl fmt::Display for Distrust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Distrust::Peer(stranger) => write!(
+                f,
+                "that process belongs to {stranger}, and without --secret-file or --insecure, this \
+                 node works only with its own user and root"
+            ),
+            Distrust::Refused(refusal) => refusal.fmt(f),
+        }
+    }
+}
+
 /// The parts of `Net` that a connection needs to process incoming data.
 pub struct ReadContext<'a> {
     pub now: Time,
@@ -77,6 +100,8 @@ pub struct ReadContext<'a> {
     /// The identity that this process presents to dialers.
     pub identity: Option<&'a Hello>,
     pub secret: Option<&'a Secret>,
+    /// Whether peers without a secret must belong to this process's user or to root.
+    pub is_private: bool,
     pub counters: &'a mut Counters,
     pub events: &'a mut Vec<LinkEvent>,
 }
@@ -108,6 +133,8 @@ pub struct Connection {
     access: Access,
     /// The pre-shared key used in the handshake, if any.
     key: Option<Key>,
+    /// Set if the handshake has failed because of the user at either end.
+    pub(super) distrust: Option<Distrust>,
     pub receiver: Receiver,
     pub sender: Sender,
     /// Set by a readiness event and cleared by a short read.
@@ -156,6 +183,7 @@ impl Connection {
             frame_since: now,
             access: Access::Node,
             key: None,
+            distrust: None,
             receiver: Receiver::default(),
             sender: Sender::default(),
             readable: false,
@@ -500,6 +528,9 @@ impl Connection {
         let Some(identity) = context.identity else { return Err(Status::NotMember.into()) };
         match (frame.header.kind, context.secret) {
             (FrameKind::Hello, None) => {
+                if context.is_private {
+                    self.check_dialer_user()?;
+                }
                 let dialer = decode_hello(frame, |hello| hello.expect.map_or(0, |node| node.0))?;
                 self.is_client = dialer.kind == ProcessKind::Client;
                 let answer = handshake::answer(identity, dialer.lane);
@@ -543,6 +574,36 @@ impl Connection {
         }
     }
 
+    fn check_dialer_user(&mut self) -> Result<(), Fault> {
+        let Err(stranger) = peer_user::check_peer(&self.stream) else { return Ok(()) };
+        // A dialer that gave up while this node was stalled is not worth a warning.
+        if stranger == Stranger::NoOwner && self.read_closed {
+            return Err(Status::Disconnected.into());
+        }
+
+        self.sender.push_user_refusal(Refusal::of(&stranger));
+        self.distrust = Some(Distrust::Peer(stranger));
+        Err(Fault::Refused(Status::SecretMissing))
+    }
+
+    /// Once a node has exited, another user can listen at its address and answer in its name.
+    fn check_acceptor_user(&mut self) -> Result<(), Fault> {
+        let is_remote = matches!(&self.stream, Stream::Tcp(stream)
+            if stream.peer_addr().is_ok_and(|peer| !peer.ip().to_canonical().is_loopback()));
+        if is_remote {
+            return Ok(());
+        }
+
+        match peer_user::check_peer(&self.stream) {
+            Ok(()) => Ok(()),
+            Err(Stranger::NoOwner) if self.read_closed => Err(Status::Disconnected.into()),
+            Err(stranger) => {
+                self.distrust = Some(Distrust::Peer(stranger));
+                Err(Status::SecretMissing.into())
+            }
+        }
+    }
+
     /// Queues a rejection with its reason.
     fn refuse(&mut self, reason: Status) -> Fault {
         self.sender.push_refusal(reason);
@@ -573,6 +634,9 @@ impl Connection {
             (FrameKind::Hello, None) => {
                 let acceptor = decode_hello(frame, |_| local.sender)?;
                 check(&acceptor)?;
+                if context.is_private {
+                    self.check_acceptor_user()?;
+                }
                 self.establish(*local, acceptor.of_accepter(), context);
                 Ok(())
             }
@@ -585,7 +649,10 @@ impl Connection {
                 self.establish(*local, acceptor.of_accepter(), context);
                 Ok(())
             }
-            (FrameKind::Refusal, _) => Err(refusal_reason(frame.header.request).into()),
+            (FrameKind::Refusal, _) => {
+                self.distrust = Refusal::decode(frame.body()).map(Distrust::Refused);
+                Err(refusal_reason(frame.header.request).into())
+            }
             (FrameKind::Hello, Some(_)) => Err(Status::NoSecret.into()),
             (FrameKind::Handshake, None) => Err(Status::SecretMissing.into()),
             (FrameKind::Message | FrameKind::VersionQuestion, _) => Err(Status::Malformed.into()),

@@ -25,6 +25,7 @@ pub(crate) mod inherited;
 pub(crate) mod liveness;
 pub mod name_service;
 mod parked;
+pub(crate) mod peer_user;
 pub mod private_socket;
 mod rate_limit;
 mod receive;
@@ -32,6 +33,7 @@ mod refusal_log;
 pub(crate) mod resolver;
 mod secret_watch;
 mod send;
+mod socket_diag;
 pub(crate) mod stream;
 mod transfer;
 pub(crate) mod unreachable;
@@ -156,6 +158,8 @@ pub struct Net {
     /// See [`Net::dial_error`]. By address, at most `DIAL_ERRORS_MAX`.
     dial_errors: BTreeMap<String, String>,
     secret: Option<SecretWatch>,
+    /// See [`connect::keep_private`].
+    is_private: bool,
     rate: Option<TokenBucket>,
     counters: Counters,
     /// Total size of the clients' send queues.
@@ -209,6 +213,7 @@ impl Net {
             reports: Vec::new(),
             identity: None,
             secret: None,
+            is_private: false,
             rate: None,
             counters: Counters::default(),
             reply_bytes: 0,
@@ -642,12 +647,12 @@ impl Net {
 
     /// Closes a connection after a fault, and notifies the state machine if it knows the link.
     fn disconnect(&mut self, token: Token, fault: Fault) {
-        let Some(connection) = self.connections.get(&token) else { return };
         let (reason, wrong_node) = match fault {
             Fault::Down { reason, wrong_node } => (reason, wrong_node),
             Fault::Refused(reason) => (reason, None),
         };
         self.note_failed_setup(token, reason);
+        let Some(connection) = self.connections.get(&token) else { return };
         if fault == Fault::Refused(Status::WrongNode)
             && !connection.is_client
             && let Ok(peer) = connection.peer.parse::<SocketAddr>()
@@ -691,7 +696,10 @@ impl Net {
             return;
         }
         self.counters.refused += 1;
-        self.refusals.log(self.now, &connection.peer, reason);
+        match &connection.distrust {
+            Some(distrust) => self.refusals.log_with(self.now, &connection.peer, reason, distrust),
+            None => self.refusals.log(self.now, &connection.peer, reason),
+        }
     }
 
     /// Removes a connection and its link. Dropping the result closes the socket.

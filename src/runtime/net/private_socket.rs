@@ -1,8 +1,7 @@
 //! Per-user Unix sockets in the private directory `/tmp/dfs-UID`.
 //!
-//! Without a secret, a node serves anyone who can reach it, which on loopback is every local user.
-//! People who are just trying dfs out do not create a secret, so a node started with neither an
-//! address nor a secret listens here, where only its user and root can connect.
+//! A node started with neither an address nor a secret listens here, where only its user and root
+//! can connect. Unlike a port, the path does not collide with other users' nodes.
 //!
 //! The path depends only on the UID, not on the environment, so a batch job finds a node started
 //! from a shell. Since `/tmp` is world-writable, the directory is used only if the user owns it.
@@ -51,6 +50,11 @@ pub fn default_nodes(secret_file: Option<&Path>) -> Vec<Address> {
     if has_listener(&private_dir.join(NODE)) { vec![node()] } else { vec![node(), default_port] }
 }
 
+/// Whether `socket` is in the private directory.
+pub(crate) fn is_private(socket: &Path) -> bool {
+    socket.parent() == Some(&directory())
+}
+
 /// If `socket` is in the private directory, creates and locks that directory. The lock keeps other
 /// processes from creating or removing sockets there.
 pub(crate) fn prepare_directory(socket: &Path) -> io::Result<Option<File>> {
@@ -88,8 +92,7 @@ pub(crate) fn remove_empty_directory(socket: &Path) {
 /// Verifies the peer credentials after connecting to a private socket. A mount keeps reconnecting
 /// after its node has exited and removed the directory, which another user could then recreate.
 pub(crate) fn check_listener(socket: &Path, connected: &impl AsFd) -> io::Result<()> {
-    let private_dir = directory();
-    if socket.parent() != Some(&private_dir) {
+    if !is_private(socket) {
         return Ok(());
     }
     let uid = getsockopt(connected, sockopt::PeerCredentials)?.uid();

@@ -4,6 +4,7 @@
 //! rejections come in between.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::time::Duration;
 
 use dfs_proto::status::Status;
@@ -35,6 +36,11 @@ pub struct RefusalLog {
 impl RefusalLog {
     /// Logs that a connection was closed, and why.
     pub fn log(&mut self, now: Time, peer: &str, reason: Status) {
+        self.log_with(now, peer, reason, &reason);
+    }
+
+    /// Like [`Self::log`], with a better explanation than that of the status.
+    pub fn log_with(&mut self, now: Time, peer: &str, reason: Status, detail: &dyn Display) {
         if self.is_repeated(now, peer, reason) {
             self.suppressed += 1;
             return;
@@ -42,7 +48,7 @@ impl RefusalLog {
         let Some(suppressed) = self.admit(now) else { return };
         self.remembered.truncate(REMEMBERED_MAX - 1);
         self.remembered.push_front((host(peer).to_string(), reason, now));
-        tracing::warn!(peer, reason = ?reason, detail = %reason, suppressed, "closed a connection");
+        tracing::warn!(peer, reason = ?reason, %detail, suppressed, "closed a connection");
     }
 
     fn is_repeated(&self, now: Time, peer: &str, reason: Status) -> bool {

@@ -10,10 +10,14 @@ use std::io::{self, IoSlice};
 use bytes::Bytes;
 use dfs_proto::link::{Frame, Hello, Lane};
 use dfs_proto::status::Status;
+use dfs_proto::types::ClusterId;
 use dfs_proto::wire::codec;
-use dfs_proto::wire::frame::{self, ENCRYPTED_PREFIX_BYTES, EncryptedPrefix, Endpoints};
+use dfs_proto::wire::frame::{
+    self, ENCRYPTED_PREFIX_BYTES, EncryptedPrefix, Endpoints, FrameKind, HEADER_BYTES, Header,
+};
 
 use crate::net::encryption::{RecordKey, RecordKeys, TAG_BYTES};
+use crate::net::peer_user::Refusal;
 use crate::net::stream::Stream;
 use crate::secret::Encryption;
 
@@ -86,6 +90,21 @@ impl Sender {
         let before = out.len();
         frame::append_refusal(out, reason);
         self.queued += out.len() - before;
+    }
+
+    /// Queues a refusal for a peer that a node without a secret does not serve.
+    pub(super) fn push_user_refusal(&mut self, refusal: Refusal) {
+        let header = Header {
+            kind: FrameKind::Refusal,
+            body_bytes: 1,
+            payload_bytes: 0,
+            request: Status::SecretMissing.number().into(),
+            names: Endpoints { cluster: ClusterId(0), sender: 0, receiver: 0 },
+        };
+        let out = last_buffer(&mut self.segments);
+        out.extend(header.to_bytes());
+        out.push(refusal as u8);
+        self.queued += HEADER_BYTES + 1;
     }
 
     /// Queues a frame and returns its unencrypted length. On error, the queue is unchanged.

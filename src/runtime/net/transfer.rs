@@ -141,6 +141,7 @@ impl Net {
             scratch: &mut self.scratch[..scratch_bytes],
             identity: self.identity.as_ref(),
             secret: self.secret.as_ref().map(|watch| watch.secret().as_ref()),
+            is_private: self.is_private,
             counters: &mut self.counters,
             events: &mut self.reports,
         };

@@ -5,13 +5,15 @@
 //! blocks on its lock, which a forked child may have inherited while it was held.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use dfs_proto::time::Time;
+use dfs_proto::types::Address;
 
 use super::DIAL_ERRORS_MAX;
+use super::peer_user::Refusal;
 use crate::clock;
 use crate::timeout::Timeout;
 
@@ -30,6 +32,8 @@ static IS_LOGGED: AtomicBool = AtomicBool::new(true);
 
 struct Failure {
     detail: String,
+    /// Set if the node does not serve this user.
+    refusal: Option<Refusal>,
     forget_at: Time,
     log_at: Time,
 }
@@ -40,7 +44,7 @@ pub fn log_unreachable_nodes(is_on: bool) {
 }
 
 /// Records a failed attempt. `detail` has the resolved addresses and the error.
-pub(super) fn record(address: &str, detail: &str) {
+pub(super) fn record(address: &str, detail: &str, refusal: Option<Refusal>) {
     let now = clock::now();
     let Ok(mut failures) = FAILURES.try_lock() else { return };
     let earlier = failures.remove(address).filter(|earlier| now < earlier.forget_at);
@@ -52,7 +56,7 @@ pub(super) fn record(address: &str, detail: &str) {
     if failures.len() >= DIAL_ERRORS_MAX {
         failures.clear();
     }
-    let failure = Failure { detail: detail.into(), forget_at: now + FORGET_AFTER, log_at };
+    let failure = Failure { detail: detail.into(), refusal, forget_at: now + FORGET_AFTER, log_at };
     failures.insert(address.into(), failure);
 }
 
@@ -65,14 +69,7 @@ pub(super) fn forget(address: &str) {
 /// Describes the recent failures, as in `cannot reach b:7400 (10.0.0.2: connection refused)`.
 pub fn unreachable_nodes() -> Option<String> {
     let now = clock::now();
-    let mut timeout = Timeout::new(LOCK_TIMEOUT);
-    let failures = loop {
-        match FAILURES.try_lock() {
-            Ok(failures) => break failures,
-            Err(_) if timeout.is_over() => return None,
-            Err(_) => std::thread::yield_now(),
-        }
-    };
+    let failures = lock_briefly()?;
     let recent = failures.iter().filter(|(_, failure)| now < failure.forget_at);
     let mut list = Vec::from_iter(recent.map(|(address, it)| format!("{address} ({})", it.detail)));
     if list.len() > LISTED {
@@ -80,4 +77,25 @@ pub fn unreachable_nodes() -> Option<String> {
         list.push(format!("and {more} more"));
     }
     (!list.is_empty()).then(|| format!("cannot reach {}", list.join(", ")))
+}
+
+/// Explains the status `SecretMissing`, if it came from one of these nodes because that has no
+/// secret and does not serve this user. The text refers to the cluster as "it".
+pub fn user_refusal(nodes: &[Address]) -> Option<String> {
+    let now = clock::now();
+    let failures = lock_briefly()?;
+    let known = nodes.iter().filter_map(|node| failures.get(&node.to_string()));
+    let refusal = known.filter(|failure| now < failure.forget_at).find_map(|it| it.refusal)?;
+    Some(refusal.to_string())
+}
+
+fn lock_briefly() -> Option<MutexGuard<'static, BTreeMap<String, Failure>>> {
+    let mut timeout = Timeout::new(LOCK_TIMEOUT);
+    loop {
+        match FAILURES.try_lock() {
+            Ok(failures) => return Some(failures),
+            Err(_) if timeout.is_over() => return None,
+            Err(_) => std::thread::yield_now(),
+        }
+    }
 }

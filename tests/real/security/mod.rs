@@ -3,6 +3,7 @@
 mod attacks;
 mod flood;
 mod keyless;
+mod no_secret;
 mod outages;
 mod sandboxes;
 mod secrets;

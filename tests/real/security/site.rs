@@ -10,7 +10,7 @@ use crate::cli::DETACH_OTHER_MOUNTS;
 
 /// Defines `ann COMMAND`, `bob COMMAND`, `refuses TEXT COMMAND`, `says TEXT COMMAND` and
 /// `silent COMMAND`.
-const PRELUDE: &str = r#"
+pub(super) const PRELUDE: &str = r#"
     ann() { setpriv --reuid=1001 --regid=2001 --groups=2002 "$@"; }
     bob() { setpriv --reuid=1002 --regid=2003 --groups=2002 "$@"; }
     says() { said=$(set +x; "${@:2}" 2>&1); [[ $said == *"$1"* ]]; }

@@ -17,6 +17,8 @@ pub fn explain<'a>(
             (Status::Disconnected, Some(error)) => {
                 format!("{error}; is a node running there, and is the address right?")
             }
+            // A node without a secret, which belongs to another user.
+            (Status::SecretMissing, Some(error)) => error.into(),
             (Status::TimedOut, _) => {
                 "no response; is the machine up, and is the port open in its firewall?".into()
             }
@@ -55,9 +57,13 @@ mod tests {
             (4, Status::SecretMissing, "n:4: the cluster requires a secret; pass it"),
             (5, Status::WrongVersion, "n:5: another version of dfs"),
             (6, Status::Unavailable, "n:6: its leader cannot reach this node at n:9;"),
+            (7, Status::SecretMissing, "n:7: it serves only its own user"),
         ];
         let statuses = failures.iter().map(|&(port, status, _)| (address(port), status)).collect();
-        let text = explain(&address(9), &statuses, |_| Some("connection refused"));
+        let errors =
+            [(address(1), "connection refused"), (address(7), "it serves only its own user")];
+        let errors = BTreeMap::from(errors);
+        let text = explain(&address(9), &statuses, |address| errors.get(address).copied());
         for ((_, _, expected), part) in failures.iter().zip(text.split(" | ")) {
             assert!(part.starts_with(expected), "{part}");
         }
