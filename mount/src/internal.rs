@@ -6,10 +6,12 @@ use dfs_proto::types::InodeId;
 
 use crate::fs::Fs;
 use crate::fs::handover::Predecessor;
-pub use crate::fs::kernel_cache::notifications::{KernelTask, Visit};
+pub use crate::fs::kernel_cache::Permissions;
+pub use crate::fs::kernel_cache::notifications::{KernelTask, Visit, Visited};
 use crate::fs::ledger::Ledger;
 pub use crate::fs::profile::KernelProfile;
-use crate::fs::requests::Context;
+use crate::fs::requests::{Context, Token};
+pub use crate::fs::threads::{Activity, Threads};
 use crate::fs::translate::Identify;
 pub use crate::fs::translate::subtrees::Caller;
 
@@ -23,9 +25,20 @@ pub fn poll_task(fs: &mut Fs) -> Option<(u64, KernelTask)> {
     fs.kernel_cache.poll_task()
 }
 
-/// Reports the result of a successful [`Visit::Size`], before its completion.
-pub fn on_visited(fs: &mut Fs, id: u64, ino: InodeId, size: u64) {
-    fs.kernel_cache.on_visited(id, ino, size);
+/// Reports the result of a successful visit, before its completion.
+pub fn on_visited(fs: &mut Fs, now: Time, id: u64, ino: InodeId, visited: Visited) {
+    fs.kernel_cache.on_visited(now, id, ino, visited);
+}
+
+/// Returns the inodes whose attributes the driver must invalidate before it sends this reply. The
+/// request keeps them in use, so that cannot block.
+pub fn take_outdated(fs: &mut Fs, token: u64) -> Vec<InodeId> {
+    fs.kernel_cache.late_replies.take_outdated(Token(token))
+}
+
+/// Lets the mount examine the threads that send requests.
+pub fn set_threads(fs: &mut Fs, threads: impl Threads + 'static) {
+    fs.threads = Some(Box::new(threads));
 }
 
 /// Lets the mount ask whether the threads of its slow notifications are asleep in the kernel. Must

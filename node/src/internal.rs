@@ -42,6 +42,11 @@ pub fn is_suspended(namespace: &Namespace, session: SessionId) -> bool {
     namespace.is_suspended(session)
 }
 
+/// The revocations that the leader has proposed: their sessions, and the first inode of each.
+pub fn proposed_revocations(node: &Node) -> impl Iterator<Item = (SessionId, InodeId)> {
+    node.proposed_revocations()
+}
+
 /// Whether the session has a write delegation or a store claim on the inode.
 pub fn may_buffer(namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
     namespace.may_buffer(session, ino)

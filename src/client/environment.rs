@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
 use dfs_proto::internal::{MachineKey, SharingBug};
-use dfs_proto::types::{NodeId, Timestamp};
+use dfs_proto::types::NodeId;
 use dfs_proto::wire::internal::mount_risks::RiskReport;
 use dfs_proto::wire::internal::sessions::ClientDescription;
 
@@ -47,8 +47,6 @@ pub struct Environment {
     /// Replaces those that follow from `Config::op_timeout`.
     pub timeouts: Option<Timeouts>,
     pub kind: SessionKind,
-    /// Reads this machine's clock, for the times of busy directories.
-    pub wall_clock: Option<fn() -> Timestamp>,
     /// Never set outside tests.
     pub injected_bug: Option<SharingBug>,
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ByteRange, InodeId};
+use dfs_proto::types::{Attributes, ByteRange, InodeId, Name};
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::internal::mount_risks::RiskReport;
-use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::wire::namespace::Query;
 
 use crate::config::Config;
 use crate::core::{Core, set_environment};
@@ -33,8 +33,10 @@ pub enum Submission {
     Merge { call: Call, twin: Bytes },
     /// A query for the file's attributes that revokes nothing. If the reply leaves out another
     /// session's buffered changes, it comes without a delegation. See also
-    /// [`QueryReply::Incomplete`].
+    /// [`QueryReply::Incomplete`](dfs_proto::wire::namespace::QueryReply::Incomplete).
     Inspect { ino: InodeId, freshness: Freshness },
+    /// Like `Inspect`, for a lookup. It does not wait for a silent holder of the directory.
+    InspectEntry { parent: InodeId, name: Name },
     /// Like [`Call::Flush`], but only for the calls that have returned. Those in progress may be
     /// waiting for another session.
     FlushBuffers,
@@ -114,7 +116,11 @@ impl MountCore {
             (_, Phase::Terminated(status)) => cluster.complete_call(token, Err(status)),
             (Submission::Merge { call, twin }, _) => calls.submit_merge(cluster, token, call, twin),
             (Submission::Inspect { ino, freshness }, _) => {
-                calls.inspect_attributes(cluster, token, ino, freshness)
+                calls.inspect(cluster, token, ino, Query::Attributes { ino }, freshness)
+            }
+            (Submission::InspectEntry { parent, name }, _) => {
+                let query = Query::Lookup { parent, name };
+                calls.inspect(cluster, token, parent, query, Freshness::Current)
             }
             (Submission::FlushBuffers, _) => calls.flush_buffers(cluster, token),
         }
@@ -133,17 +139,19 @@ impl MountCore {
     }
 
     /// Like [`Self::query_cache`], for a kernel's lookup or request for attributes. If it finds a
-    /// directory that other sessions keep changing, the result has the present as its times, and
-    /// one link.
-    pub fn query_busy_directory(&mut self, now: Time, query: &Query) -> Option<Reply> {
+    /// directory that other sessions keep changing, only its owner and mode are current.
+    pub fn query_busy_directory(&mut self, now: Time, query: &Query) -> Option<Attributes> {
         let cluster = &self.core.cluster;
         if cluster.cache.delegations.search.is_empty() || cluster.io.has_outputs() {
             return None;
         }
         self.core.set_time(now);
-        let attributes = self.core.cluster.approximate_attributes(query)?;
+        self.core.cluster.searched_attributes(query)
+    }
+
+    /// Counts a query that was answered with a result of [`Self::query_busy_directory`].
+    pub fn count_hit(&mut self) {
         self.core.cluster.io.counters.metadata_hits += 1;
-        Some(Reply::Query(QueryReply::Attributes(attributes)))
     }
 
     /// Stops waiting for the calls with this token. As after any timeout, a change may or may not
@@ -162,11 +170,6 @@ impl MountCore {
     // --- what applications do
     //
     // The kernel's caches hide these events from the client.
-
-    /// Makes [`Self::query_busy_directory`] fail until the leader has sent the exact attributes.
-    pub fn on_directory_opened(&mut self, now: Time, ino: InodeId) {
-        self.core.cluster.on_directory_opened(now, ino);
-    }
 
     /// Announces a read whose result the kernel will cache, so that the client need not.
     pub fn on_paged_read(&mut self, ino: InodeId, range: ByteRange) {

@@ -6,20 +6,14 @@
 pub enum SharingBug {
     /// The leader lets search delegations survive changes of the directory itself.
     SearchOutlivesChmod,
-    /// The leader grants a write delegation without recalling the search delegations.
-    SearchOutlivesAcquire,
-    /// The leader does not recall search delegations when the directory becomes quiet.
-    SearchNeverEnds,
-    /// The leader grants no read delegation on a busy directory.
-    NewcomersOnlySearch,
     /// A client keeps a name in a busy directory after the recall of its inode.
     SearchedNameKept,
-    /// A client reports the last times that it knows of a busy directory.
+    /// A mount answers `stat` from a search delegation.
     OldTimesReported,
-    /// Opening a busy directory does not make its attributes exact.
-    OpenIgnored,
-    /// A client keeps its search delegations when the leader changes.
-    SearchReclaimed,
+    /// A mount assumes that the kernel applies each reply with new permissions.
+    PermissionsAssumed,
+    /// The leader revokes for a recall on which no request is blocked any more.
+    RevokedForNobody,
     /// A client's own changes of a busy directory's permissions leave its cache valid.
     OwnChmodIgnored,
     /// A client sends a rename or `rmdir` early, but without its dependency.

@@ -21,8 +21,9 @@ use crate::scenarios::failover::read_from_deposed_leader;
 use crate::scenarios::forks::fork_busy_directory;
 use crate::scenarios::kept_pages::change_metadata_of_cached_file;
 use crate::scenarios::locks::contend_for_locks;
-use crate::scenarios::open_paths::vanish_in_a_shared_tree;
+use crate::scenarios::open_paths::{vanish_in_a_shared_tree, walk_past_a_silent_holder};
 use crate::scenarios::page_cache::ranks::{Trouble, update_array};
+use crate::scenarios::permissions::restrict_a_busy_file;
 use crate::scenarios::pipelined::{publish_files, remove_trees};
 use crate::scenarios::power_loss::partition_leader_and_client;
 use crate::scenarios::workers::{recall_during_reply, stream_and_crash};
@@ -328,46 +329,31 @@ fn injected_search_outlives_chmod() {
 }
 
 #[test]
-fn injected_search_outlives_acquire() {
-    assert_search_bug_caught(
-        SharingBug::SearchOutlivesAcquire,
-        61,
-        &["approximate despite TimesSet"],
-    );
-}
-
-#[test]
-fn injected_search_never_ends() {
-    assert_search_bug_caught(SharingBug::SearchNeverEnds, 0, &["approximate despite Quiet"]);
-}
-
-#[test]
-fn injected_newcomers_only_search() {
-    assert_search_bug_caught(
-        SharingBug::NewcomersOnlySearch,
-        0,
-        &["approximate despite Latecomer"],
-    );
-}
-
-#[test]
 fn injected_searched_name_kept() {
     assert_search_bug_caught(SharingBug::SearchedNameKept, 0, &["stale name"]);
 }
 
 #[test]
 fn injected_old_times_reported() {
-    assert_search_bug_caught(SharingBug::OldTimesReported, 0, &["a time is too old"]);
+    assert_search_bug_caught(
+        SharingBug::OldTimesReported,
+        0,
+        &["a time is too old", "inexact attributes"],
+    );
 }
 
 #[test]
-fn injected_open_ignored() {
-    assert_search_bug_caught(SharingBug::OpenIgnored, 0, &["approximate despite Opened"]);
+fn injected_permissions_assumed() {
+    assert_search_bug_caught(SharingBug::PermissionsAssumed, 0, &["stale permissions"]);
+
+    let run = |seed, bug| catch_panic(|| restrict_a_busy_file(seed, Some(bug)));
+    assert_caught(run, SharingBug::PermissionsAssumed, 0, &["stale permissions"]);
 }
 
 #[test]
-fn injected_search_reclaimed() {
-    assert_search_bug_caught(SharingBug::SearchReclaimed, 0, &["approximate despite Quiet"]);
+fn injected_revoked_for_nobody() {
+    let run = |seed, bug| catch_panic(|| walk_past_a_silent_holder(seed, Some(bug)));
+    assert_caught(run, SharingBug::RevokedForNobody, 0, &["no request is blocked on it"]);
 }
 
 #[test]

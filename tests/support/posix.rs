@@ -4,7 +4,6 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::TempDir;
@@ -292,15 +291,3 @@ pub fn capability() -> Vec<u8> {
 
 pub const ACCESS_ACL: &str = "system.posix_acl_access";
 pub const DEFAULT_ACL: &str = "system.posix_acl_default";
-
-/// `lstat`, but opens a busy directory first, as the manual says to do for its exact times and link
-/// count. Only such a directory has one link.
-pub fn exact_metadata(path: &Path) -> io::Result<std::fs::Metadata> {
-    let found = std::fs::symlink_metadata(path)?;
-    if !found.is_dir() || found.nlink() != 1 {
-        return Ok(found);
-    }
-
-    std::fs::File::open(path)?;
-    std::fs::symlink_metadata(path)
-}

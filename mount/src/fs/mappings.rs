@@ -76,7 +76,7 @@ impl Fs {
     fn carry_out(&mut self, now: Time, action: Action) {
         match action {
             Action::Waiting { token } => self.newly_blocked.push(token),
-            Action::Start(pending) => self.translate(pending),
+            Action::Start(pending) => self.translate(now, pending),
             Action::Reply { token, reply } => self.send_reply(now, token, reply),
             Action::Flush { token, result: Ok(()) } => {
                 self.call(now, CallOwner::Process { token }, Call::Flush)

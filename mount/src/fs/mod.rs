@@ -32,6 +32,8 @@ mod request_path;
 pub mod requests;
 mod risk_reports;
 mod routing;
+mod searches;
+pub(crate) mod threads;
 mod tracked_request;
 pub mod translate;
 
@@ -39,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_client::internal::{Environment, MountCore};
 use dfs_client::{Call, Job, JobResult};
-use dfs_proto::internal::IdMap;
+use dfs_proto::internal::{IdMap, SharingBug};
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -60,6 +62,7 @@ use mmap::Mappings;
 use mmap::barriers::Blocked;
 use recorder::Recorder;
 use request_order::RequestOrder;
+use threads::{Probing, Threads};
 
 /// An action for the driver.
 #[derive(Debug)]
@@ -101,6 +104,9 @@ pub struct Fs {
     pub(crate) readers: readers::Readers,
     /// The held replies, by token.
     name_checks: BTreeMap<u64, NameCheck>,
+    pub(crate) threads: Option<Box<dyn Threads>>,
+    /// By the ID of the task that waits for the thread.
+    probing: BTreeMap<u64, Probing>,
     outputs: VecDeque<FsOutput>,
     config: dfs_client::Config,
     random: Random,
@@ -152,6 +158,8 @@ impl Fs {
             rename_races: RenameRaces::default(),
             readers: readers::Readers::default(),
             name_checks: BTreeMap::new(),
+            threads: None,
+            probing: BTreeMap::new(),
             outputs: VecDeque::new(),
             config,
             random,
@@ -173,6 +181,8 @@ impl Fs {
         environment.rechecks_lookups = self.environment.rechecks_lookups;
         environment.risk_report = self.environment.risk_report;
         self.core.set_environment(environment.clone());
+        self.kernel_cache.permissions.trusts_replies =
+            environment.injected_bug == Some(SharingBug::PermissionsAssumed);
         self.environment = environment;
     }
 
@@ -248,7 +258,7 @@ impl Fs {
     pub fn on_listing_taken(&mut self, listing: &Listing, taken: usize) {
         self.translator.on_listing_taken(listing, taken);
         for entry in listing.iter().take(taken) {
-            if listing.plus && entry.attributes.kind == FileKind::File {
+            if listing.plus && !entry.dot {
                 self.kernel_cache.on_listed(&entry.attributes);
             }
             if listing.plus && entry.attributes.kind == FileKind::Directory && !entry.dot {
@@ -309,6 +319,7 @@ impl Fs {
     /// Called when an invalidation completes.
     pub fn on_invalidated(&mut self, now: Time, id: u64) {
         self.kernel_cache.on_invalidated(now, id);
+        self.resume_search(now, id);
         self.drain(now);
     }
 

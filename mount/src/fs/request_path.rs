@@ -14,6 +14,7 @@ use super::call_owner::CallOwner;
 use super::mmap::barriers::Pending;
 use super::requests::{Context, Reply, Request, Token};
 use super::tracked_request::{Reread, TrackedRequest};
+use super::translate::rechecks;
 use super::{Fs, grant_state, max_replicas, with_leases};
 
 impl Fs {
@@ -52,8 +53,11 @@ impl Fs {
             let is_leased = self.core.lifetime(*ino).is_some_and(|until| now < until);
             self.kernel_cache.acls.on_request(*ino, is_leased);
         }
-        if let Request::OpenDirectory { ino } = *request {
-            self.core.on_directory_opened(now, ino);
+        let permissions = &mut self.kernel_cache.permissions;
+        if permissions.is_updating()
+            && self.threads.as_ref().is_some_and(|it| it.is_own(context.pid))
+        {
+            permissions.on_own_request(Token(token));
         }
     }
 
@@ -152,12 +156,12 @@ impl Fs {
             false => Some(pending),
         };
         if let Some(pending) = admitted {
-            self.translate(pending);
+            self.translate(now, pending);
         }
     }
 
     /// Starts a request that has nothing left to wait for.
-    pub(super) fn translate(&mut self, pending: Pending) {
+    pub(super) fn translate(&mut self, now: Time, pending: Pending) {
         let Pending { token, context, request, interrupted, .. } = pending;
         match request {
             Request::Flush { ino, handle, key }
@@ -166,7 +170,11 @@ impl Fs {
             {
                 self.translator.sync_and_close(Token(token), ino, handle, key)
             }
-            _ => self.translator.on_request(token, context, request),
+            _ => {
+                let checks =
+                    rechecks::needed(now, &self.kernel_cache.permissions, context, &request);
+                self.translator.start_after_checks(Token(token), context, request, checks)
+            }
         }
 
         if interrupted {

@@ -63,6 +63,8 @@ pub struct OpenMode {
     pub exclusive: bool,
     pub read: bool,
     pub write: bool,
+    /// Whether `execve` opens the file. That needs the permission to execute it, not to read it.
+    pub execute: bool,
     /// Whether the handle bypasses the page cache. Data written through such a handle is not
     /// cached, so the first read of that data goes to the mount process. Set for:
     ///
@@ -74,6 +76,9 @@ pub struct OpenMode {
 }
 
 impl OpenMode {
+    /// A flag that only the kernel can set.
+    const FMODE_EXEC: i32 = 0x20;
+
     /// Decodes open(2) flags.
     pub fn from_flags(flags: i32) -> Self {
         OpenMode {
@@ -81,6 +86,7 @@ impl OpenMode {
             exclusive: flags & libc::O_EXCL != 0,
             read: flags & libc::O_ACCMODE != libc::O_WRONLY,
             write: flags & libc::O_ACCMODE != libc::O_RDONLY,
+            execute: flags & Self::FMODE_EXEC != 0,
             direct: flags & (libc::O_APPEND | libc::O_DIRECT) != 0
                 || flags & libc::O_ACCMODE == libc::O_WRONLY,
         }

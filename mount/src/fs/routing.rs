@@ -15,7 +15,7 @@ use super::mmap::barriers::Barriers;
 use super::mmap::block_counts::cover_stores;
 use super::requests::{Reply, Token};
 use super::tracked_request::TrackedRequest;
-use super::translate::Effect;
+use super::translate::{Effect, PathQuery};
 use super::{Fs, FsOutput, with_leases};
 
 type CallResult = Result<dfs_client::Reply, Status>;
@@ -26,7 +26,11 @@ impl Fs {
         self.core.submit(now, owner.token(), Submission::Plain(call));
     }
 
-    fn call_for_translator(&mut self, now: Time, id: u64, call: Call) {
+    /// Starts the translator's call `id`.
+    pub(super) fn start_call(&mut self, now: Time, id: u64, call: Call) {
+        if is_retryable(&call) {
+            self.retryable_calls.insert(id, call.clone());
+        }
         self.core.free_mapped(self.mappings.pass_on_space(&call));
 
         // Before Linux 6.16, a writeback can outlast the `munmap` that has started it.
@@ -35,6 +39,9 @@ impl Fs {
         let submission = match (self.visited_file(id), call) {
             // A visit must not wait for a silent mount, because it holds the root directory's lock.
             (Some(ino), _) => Submission::Inspect { ino, freshness: Freshness::Current },
+            (None, Call::Query(Query::Lookup { parent, name })) if self.is_part_of_visit(id) => {
+                Submission::InspectEntry { parent, name }
+            }
             (None, Call::Flush) if !has_late_writes => Submission::FlushBuffers,
             (None, call) => self.translator.submission(id, call),
         };
@@ -44,6 +51,12 @@ impl Fs {
     /// The file that the translator's call looks up for a visit.
     fn visited_file(&self, id: u64) -> Option<InodeId> {
         self.kernel_cache.visited_file(self.translator.entry_request(id)?)
+    }
+
+    /// Whether the translator's call is for the path of a visit. That may be outdated.
+    fn is_part_of_visit(&self, id: u64) -> bool {
+        matches!(self.translator.path_query(id), Some(PathQuery::Lookup(token))
+            if self.kernel_cache.permissions.is_own_request(token))
     }
 
     /// Routes outputs until all parts are idle.
@@ -86,16 +99,15 @@ impl Fs {
     fn on_effect(&mut self, now: Time, effect: Effect) {
         match effect {
             Effect::Call { id, call } => {
-                if let Call::Query(query) = &call
-                    && let Some(result) = self.cached_result(now, id, query)
-                {
-                    return self.translator.on_done(id, result);
+                if let Call::Query(query) = &call {
+                    if let Some(result) = self.core.query_cache(now, query) {
+                        return self.translator.on_done(id, result);
+                    }
+                    if self.try_search(now, id, query) {
+                        return;
+                    }
                 }
-
-                if is_retryable(&call) {
-                    self.retryable_calls.insert(id, call.clone());
-                }
-                self.call_for_translator(now, id, call);
+                self.start_call(now, id, call);
             }
             Effect::Written { token, offset, attributes } => {
                 with_leases(&self.core, now, |leases| {
@@ -113,15 +125,6 @@ impl Fs {
                 self.core.interrupt(now, CallOwner::Translator { id }.token())
             }
         }
-    }
-
-    fn cached_result(&mut self, now: Time, id: u64, query: &Query) -> Option<CallResult> {
-        self.core.query_cache(now, query).or_else(|| {
-            // With `relaxed=`, the kernel would keep inexact times after the changes have ended.
-            let may_be_inexact =
-                self.kernel_cache.is_strict() && self.translator.may_be_path_walk(id);
-            may_be_inexact.then(|| self.core.query_busy_directory(now, query))?.map(Ok)
-        })
     }
 
     /// Returns whether the translator may have new work.

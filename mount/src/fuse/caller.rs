@@ -62,7 +62,11 @@ impl Context {
     /// Whether the file's mode bits permit this open. ACLs are not evaluated, so this may reject an
     /// open that Linux would allow.
     pub fn may_open(&self, file: &Attributes, open: OpenMode) -> bool {
-        let wanted = u16::from(open.read) << 2 | u16::from(open.write) << 1;
+        let wanted = match open.execute {
+            true if file.mode & 0o111 == 0 => return false,
+            true => 1,
+            false => u16::from(open.read) << 2 | u16::from(open.write) << 1,
+        };
         let grants = |shift: u16| file.mode >> shift & wanted == wanted;
         if self.uid == file.uid && grants(OWNER_SHIFT) {
             return true;

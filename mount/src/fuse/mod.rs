@@ -17,6 +17,8 @@ pub(crate) mod cluster_attribute;
 pub mod convert;
 #[expect(unsafe_code, reason = "system calls")]
 pub(crate) mod descriptors;
+#[expect(unsafe_code, reason = "system calls")]
+pub(crate) mod detached;
 pub(crate) mod handshake;
 pub(crate) mod ledger_file;
 #[expect(unsafe_code, reason = "reads fuser's raw request buffer")]

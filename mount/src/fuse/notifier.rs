@@ -18,14 +18,15 @@ use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::types::{InodeId, Name, ROOT};
 use nix::errno::Errno;
 
-use crate::fs::kernel_cache::{SizeExtension, Visit};
+use crate::fs::kernel_cache::{SizeExtension, Visit, Visited};
 use crate::fs::requests::KernelInvalidation;
 use crate::fuse::descriptors;
 use crate::fuse::node_ids::node_id;
-use crate::fuse::own_mount::OwnMount;
+use crate::fuse::own_mount::{Directory, OwnMount};
 use crate::fuse::queue_watch::QueueWatch;
 use crate::fuse::removal_watch::RemovalWatch;
 use crate::fuse::sender_watch::SenderWatch;
+use crate::fuse::syscall_probe;
 
 /// Maximum size of each pool. A pool grows whenever all its threads are in the kernel, so that
 /// blocked notifications do not delay those for other files.
@@ -46,18 +47,21 @@ enum Notification {
     Invalidate(KernelInvalidation),
     Extend { ino: InodeId, size: u64 },
     Expire { parent: InodeId, names: Vec<Name> },
-    ApplySize { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
+    Apply { mount: Arc<OwnMount>, ino: InodeId, reports: Sender<VisitReport> },
+    ApplyToDirectory { mount: Arc<OwnMount>, target: Directory, reports: Sender<VisitReport> },
+    AwaitSleep(u32),
     AwaitLock { mount: Arc<OwnMount>, ino: InodeId },
-    Flush { mount: Arc<OwnMount>, ino: InodeId, sizes: Sender<KernelSize> },
+    Flush { mount: Arc<OwnMount>, ino: InodeId, reports: Sender<VisitReport> },
     WriteBack(Arc<OwnMount>),
     Marker(Arc<QueueWatch>),
     RemovalMarker(Arc<RemovalWatch>, InodeId),
 }
 
-/// The size that the visit `id` has found. For a flush, it only signals success.
-pub(super) struct KernelSize {
+/// The result of the visit `id`.
+pub(super) struct VisitReport {
     pub id: u64,
-    pub size: u64,
+    pub ino: InodeId,
+    pub visited: Visited,
 }
 
 /// The queues of the notifier threads. Dropping it stops the threads.
@@ -72,11 +76,12 @@ pub struct Notifier {
     pages: Sender<(u64, Notification)>,
     /// Invalidations that never block.
     nonblocking: Sender<(u64, Notification)>,
-    /// Waits for the request queue, and for dentry removals.
+    /// Waits for the request queue, for dentry removals, and for threads.
     waits: Sender<(u64, Notification)>,
     removals: Arc<RemovalWatch>,
     senders: Arc<SenderWatch>,
-    sizes: (Sender<KernelSize>, Receiver<KernelSize>),
+    reports: (Sender<VisitReport>, Receiver<VisitReport>),
+    pub(crate) device: Arc<std::fs::File>,
     pub(crate) features: Features,
     pub(crate) own_mount: Option<Arc<OwnMount>>,
 }
@@ -164,18 +169,23 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
                 }
             }
         }
-        Notification::ApplySize { mount, ino, sizes } => {
-            _ = sizes.send(KernelSize { id, size: mount.apply_size(*ino)? })
+        &Notification::Apply { ref mount, ino, ref reports } => {
+            _ = reports.send(VisitReport { id, ino, visited: mount.apply_attributes(ino)? })
         }
+        Notification::ApplyToDirectory { mount, target, reports } => {
+            let visited = mount.refresh_directory(target)?;
+            _ = reports.send(VisitReport { id, ino: target.ino, visited })
+        }
+        Notification::AwaitSleep(thread) => syscall_probe::await_sleep(*thread),
         Notification::AwaitLock { mount, ino } => {
             return mount.await_inode_lock(*ino).inspect_err(|_| {
                 // Most kernels lock the parent before they find that it is not a directory.
                 let _ = write_message(device, INVAL_ENTRY, &entry(*ino, b"-", 0));
             });
         }
-        Notification::Flush { mount, ino, sizes } => {
+        Notification::Flush { mount, ino, reports } => {
             mount.flush(*ino)?;
-            _ = sizes.send(KernelSize { id, size: 0 })
+            _ = reports.send(VisitReport { id, ino: *ino, visited: Visited::Flushed })
         }
         Notification::WriteBack(mount) => return mount.write_back(),
         Notification::Marker(queue) => queue.wait(device),
@@ -202,11 +212,12 @@ impl Completion {
             {
                 tracing::error!(?result, ino = ino.0, size, "cannot update the kernel's file size")
             }
-            Notification::ApplySize { ino, .. } | Notification::AwaitLock { ino, .. } => {
+            Notification::Apply { ino, .. } | Notification::AwaitLock { ino, .. } => {
                 static WARNING: Once = Once::new();
                 // The mount itself refuses a visit while the file's writer is silent.
                 if let Err(error) = result
-                    && error.raw_os_error() != Some(libc::EBUSY)
+                    // A closed file may have been removed since.
+                    && !matches!(error.raw_os_error(), Some(libc::EBUSY | libc::ESTALE))
                 {
                     WARNING.call_once(|| {
                         tracing::warn!(%error, ino = ino.0, "cannot reach a file through the mount \
@@ -274,7 +285,8 @@ impl Notifier {
             waits: start("notify-waits", THREADS_MAX, false, None)?,
             removals,
             senders,
-            sizes: unbounded(),
+            reports: unbounded(),
+            device,
             features: Features::default(),
             own_mount: None,
         })
@@ -294,18 +306,38 @@ impl Notifier {
     /// Reports `id` after a visit. Requires `own_mount`.
     pub(super) fn visit(&self, id: u64, ino: InodeId, visit: Visit) {
         let Some(mount) = self.own_mount.clone() else { return };
+        let reports = self.reports.0.clone();
         let notification = match visit {
-            Visit::Size => Notification::ApplySize { mount, ino, sizes: self.sizes.0.clone() },
-            Visit::Flush => Notification::Flush { mount, ino, sizes: self.sizes.0.clone() },
+            Visit::Size => Notification::Apply { mount, ino, reports },
+            Visit::Flush => Notification::Flush { mount, ino, reports },
             Visit::WriteBack => Notification::WriteBack(mount),
             Visit::Lock => Notification::AwaitLock { mount, ino },
         };
         let _ = self.dentries.send((id, notification));
     }
 
+    /// Like [`Self::visit`], for a directory.
+    pub(super) fn visit_directory(&self, id: u64, target: Directory) {
+        let Some(mount) = self.own_mount.clone() else { return };
+        let reports = self.reports.0.clone();
+        let _ = self.dentries.send((id, Notification::ApplyToDirectory { mount, target, reports }));
+    }
+
     /// Returns the result of a visit, which is available before its ID is reported.
-    pub(super) fn poll_size(&self) -> Option<KernelSize> {
-        self.sizes.1.try_recv().ok()
+    pub(super) fn poll_visited(&self) -> Option<VisitReport> {
+        self.reports.1.try_recv().ok()
+    }
+
+    /// Reports `id` once the thread is asleep, or has stayed runnable for too long.
+    pub(super) fn await_sleep(&self, id: u64, thread: u32) {
+        let _ = self.waits.send((id, Notification::AwaitSleep(thread)));
+    }
+
+    /// Invalidates attributes on the calling thread. A request in flight must keep the inode in
+    /// use, because the kernel would wait for its eviction.
+    pub(super) fn invalidate_in_use(&self, ino: InodeId) {
+        let invalidation = KernelInvalidation::Attributes { ino };
+        has_inode(&self.device, &invalidation, write(&self.device, &invalidation));
     }
 
     /// Reports `id` after the requests that are now in the kernel's queue.
@@ -465,7 +497,7 @@ mod tests {
         let (dentries, dentries_queue) = unbounded();
         let (pages, pages_queue) = unbounded();
         let (nonblocking, _nonblocking_queue) = unbounded();
-        let (waits, sizes, features) = (nonblocking.clone(), unbounded(), Features::default());
+        let (waits, reports, features) = (nonblocking.clone(), unbounded(), Features::default());
         let notifier = Notifier {
             dentries,
             pages,
@@ -473,7 +505,8 @@ mod tests {
             waits,
             removals: Arc::default(),
             senders: Arc::default(),
-            sizes,
+            reports,
+            device: Arc::new(std::fs::File::open("/dev/null").unwrap()),
             features,
             own_mount: None,
         };

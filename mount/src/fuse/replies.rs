@@ -153,7 +153,7 @@ impl PendingReply {
 /// assign the same numbers again. The generation is therefore the low 32 bits of the cluster ID
 /// (the kernel stores no more). The root must keep generation 0, or Linux would treat it as a new
 /// inode.
-fn generation(ino: InodeId, cluster: Option<ClusterId>) -> Generation {
+pub(super) fn generation(ino: InodeId, cluster: Option<ClusterId>) -> Generation {
     match cluster {
         Some(ClusterId(id)) if ino != ROOT => Generation(u64::from(id as u32)),
         _ => Generation(0),

@@ -26,8 +26,9 @@ use crate::fs::{Fs, FsOutput};
 use crate::fuse::ledger_file::LedgerFile;
 use crate::fuse::metrics;
 use crate::fuse::node_ids;
-use crate::fuse::notifier::Notifier;
-use crate::fuse::replies::PendingReply;
+use crate::fuse::notifier::{Notifier, VisitReport};
+use crate::fuse::own_mount::{Directory, is_own_thread};
+use crate::fuse::replies::{self, PendingReply};
 use crate::fuse::request_limit::Permit;
 use crate::fuse::signal_watch::SignalWatch;
 use crate::internal::{self, KernelProfile, KernelTask};
@@ -268,6 +269,10 @@ impl Server {
         self.watch.iter().filter(|_| is_watched).for_each(|watch| watch.remove(token));
         let failure = if let Reply::Error(status) = reply { Some(status) } else { None };
         self.tallies.entry(kind).or_default().add(clock::now().since(received), failure);
+        for ino in internal::take_outdated(&mut self.fs, token) {
+            self.notifier.iter().for_each(|notifier| notifier.invalidate_in_use(ino));
+        }
+
         let cluster = self.fs.cluster();
         if self.fs.is_async_reply(token) {
             let send = move || {
@@ -403,7 +408,7 @@ impl Machine for Server {
                 // The mount itself opens files to flush them.
                 let is_visit = matches!(request, Request::Open { ino, .. }
                     if self.visits.values().any(|visited| *visited == ino))
-                    && std::fs::exists(format!("/proc/self/task/{}", context.pid)).unwrap_or(false);
+                    && is_own_thread(context.pid);
                 self.fs.readers.ignores_next = permit.is_noatime || is_visit;
                 let kind = operation_name(&request);
                 let is_watched = match &request {
@@ -452,13 +457,9 @@ impl Machine for Server {
             }
             Input::Invalidated(id) => {
                 self.notifications = self.notifications.saturating_sub(1);
-                while let Some(found) = self.notifier.as_ref().and_then(Notifier::poll_size) {
-                    internal::on_visited(
-                        &mut self.fs,
-                        found.id,
-                        self.visits[&found.id],
-                        found.size,
-                    );
+                while let Some(report) = self.notifier.as_ref().and_then(Notifier::poll_visited) {
+                    let VisitReport { id, ino, visited } = report;
+                    internal::on_visited(&mut self.fs, now, id, ino, visited);
                 }
                 self.visits.remove(&id);
                 self.fs.on_invalidated(now, id)
@@ -546,6 +547,11 @@ impl Machine for Server {
                     KernelTask::Expire { parent, names } => notifier.expire(id, parent, names),
                     KernelTask::QueueMarker => notifier.mark_queue(id),
                     KernelTask::RemovalMarker(directory) => notifier.mark_removals(id, directory),
+                    KernelTask::AwaitSleep(thread) => notifier.await_sleep(id, thread),
+                    KernelTask::VisitDirectory { ino, path } => {
+                        let generation = replies::generation(ino, self.fs.cluster()).0 as u32;
+                        notifier.visit_directory(id, Directory { ino, generation, path })
+                    }
                     KernelTask::Visit(ino, visit) => {
                         self.visits.insert(id, ino);
                         notifier.visit(id, ino, visit);

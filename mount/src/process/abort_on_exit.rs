@@ -15,22 +15,21 @@
 //! abort a later mount: the `abort` file of a closed connection has no effect, even if the
 //! connection number is reused.
 
-use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, PipeWriter, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 
+use nix::fcntl::{OFlag, openat};
 use nix::sys::signal::{SIGKILL, kill};
+use nix::sys::stat::Mode;
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
 use crate::fuse::descriptors::close_range;
+use crate::fuse::detached;
 
 /// The usual fusectl mount point. Each connection's files are owned by the mounting user.
 const CONTROL_DIRECTORY: &str = "/sys/fs/fuse/connections";
-const CONTROL_FS_TYPE: &std::ffi::CStr = c"fusectl";
-/// Command of `fsconfig(2)` that creates the file system.
-const FSCONFIG_CMD_CREATE: libc::c_uint = 6;
 /// The parent-death signal. Not a real-time signal, because those lose the sender's PID when too
 /// many are pending.
 const PARENT_DEATH_SIGNAL: libc::c_int = libc::SIGUSR2;
@@ -136,38 +135,8 @@ pub(super) fn open_control(connection: u32) -> io::Result<File> {
         .or_else(|_| File::options().write(true).open(format!("{CONTROL_DIRECTORY}/{file}")))
 }
 
-/// Opens a file in a new, detached fusectl mount. The flag value 1 means close-on-exec.
+/// Opens a file in a new, detached fusectl mount.
 fn open_detached(file: &str) -> io::Result<File> {
-    let file = CString::new(file)?;
-    // SAFETY: system calls with NUL-terminated strings that outlive them. This process owns the
-    // descriptors that they return.
-    unsafe {
-        let fs_context = descriptor(libc::syscall(libc::SYS_fsopen, CONTROL_FS_TYPE.as_ptr(), 1))?;
-        let none = std::ptr::null::<libc::c_void>();
-        let result = libc::syscall(
-            libc::SYS_fsconfig,
-            fs_context.as_raw_fd(),
-            FSCONFIG_CMD_CREATE,
-            none,
-            none,
-            0,
-        );
-        if result != 0 {
-            return Err(io::Error::last_os_error());
-        }
-        let mounted = descriptor(libc::syscall(libc::SYS_fsmount, fs_context.as_raw_fd(), 1, 0))?;
-        let opened =
-            libc::openat(mounted.as_raw_fd(), file.as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
-        Ok(descriptor(opened.into())?.into())
-    }
-}
-
-/// # Safety
-/// `number` must be the result of a system call: negative, or a descriptor that has no other owner.
-unsafe fn descriptor(number: libc::c_long) -> io::Result<OwnedFd> {
-    if number < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the caller guarantees it.
-    Ok(unsafe { OwnedFd::from_raw_fd(number as RawFd) })
+    let root = detached::mount(c"fusectl", &[])?;
+    Ok(openat(&root, file, OFlag::O_WRONLY | OFlag::O_CLOEXEC, Mode::empty())?.into())
 }

@@ -308,7 +308,9 @@ impl Attachment<'_> {
         let mut notifier = Notifier::start(device.try_clone()?.into(), on_invalidated)?;
         notifier.features = session.features.clone();
         crate::fuse::mount_points::set_device(number);
-        notifier.own_mount = Some(OwnMount::new(self.args.point.clone(), number.into())?.into());
+        let connection = std::sync::Arc::downgrade(&notifier.device);
+        let own_mount = OwnMount::new(self.args.point.clone(), number.into(), connection)?;
+        notifier.own_mount = Some(own_mount.into());
         let _ = self.remote.server.send_blocking(Input::Notifier(notifier));
         Ok(())
     }

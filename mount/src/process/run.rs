@@ -424,7 +424,6 @@ fn new_fs(
         hosts,
         is_read_only: options.read_only,
         compresses: extra.compress,
-        wall_clock: Some(dfs_runtime::clock::wall),
         injected_bug: None,
         is_durable: extra.durable,
         cluster_has_saves: false,
@@ -446,6 +445,7 @@ fn new_fs(
         });
     fs.set_identify(Identify { caller: Context::identify, controls_quotas: Context::sees_trusted });
     fs.set_environment(environment);
+    crate::internal::set_threads(&mut fs, syscall_probe::ProcThreads::default());
     fs.readers.allows_updates = Some(Box::new(remount::watch_atime_flags(args.point.clone())));
     if extra.nocache {
         crate::internal::disable_kernel_caches(&mut fs);

@@ -243,7 +243,7 @@ impl Mounts {
                     exclusive: how.exclusive,
                     read: true,
                     write: true,
-                    direct: false,
+                    ..OpenMode::default()
                 };
                 let (parent, name) = self.parent(mount, path)?;
                 let found = self.entry(mount, Request::Lookup { parent, name: name.clone() });

@@ -15,7 +15,7 @@ use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, NodeId, Term, Timestamp};
+use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Term, Timestamp};
 use dfs_proto::wire::message::{ClusterActivity, Request};
 
 use super::config::{Linger, NodeConfig, Start};
@@ -391,6 +391,10 @@ impl Node {
     /// The timestamp that this node would assign to a file change as the leader.
     pub fn cluster_time(&self) -> Timestamp {
         self.metadata.cluster_time(&self.io)
+    }
+
+    pub(crate) fn proposed_revocations(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
+        self.metadata.tasks.revocations()
     }
 
     pub(crate) fn inject_sharing_bug(&mut self, bug: SharingBug) {

@@ -188,15 +188,15 @@ impl Calls {
         self.begin_write(cluster, Submitted { id, token, call });
     }
 
-    /// See [`crate::mount_core::Submission::Inspect`].
-    pub(crate) fn inspect_attributes(
+    /// See [`crate::mount_core::Submission::Inspect`]. `ino` is the inode that the query reads.
+    pub(crate) fn inspect(
         &mut self,
         cluster: &mut Cluster,
         token: Token,
         ino: InodeId,
+        query: Query,
         freshness: Freshness,
     ) {
-        let query = Query::Attributes { ino };
         let call = Call::Query(query.clone());
         // This session's own buffered writes need the ordering of an ordinary query.
         if self.is_full_for(&call) || cluster.write_state(ino).may_be_gone() {

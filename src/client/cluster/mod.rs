@@ -18,7 +18,7 @@ use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
 use dfs_proto::level::{Level, Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT, Timestamp};
+use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
 use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::internal::library::STAGING_SINCE;
@@ -64,8 +64,6 @@ pub(crate) struct Cluster {
     reads: Reads,
     /// When the leader may next be told of a refused write.
     next_refusal_report: Time,
-    /// The latest time that was reported for a busy directory.
-    last_reported: Timestamp,
     /// Decides when to request and return write delegations.
     pub(crate) policy: DelegationPolicy,
     pub(crate) acquisitions: DirectoryAcquisitions,
@@ -104,7 +102,6 @@ impl Cluster {
             scans: Scans::default(),
             reads: Reads::default(),
             next_refusal_report: Time(0),
-            last_reported: Timestamp::default(),
             policy: DelegationPolicy::default(),
             acquisitions: DirectoryAcquisitions::default(),
             awaiting_open_reports: Vec::new(),
@@ -288,7 +285,7 @@ impl Cluster {
                 if completed.is_current && !self.may_be_outdated_xattr(&completed.body) =>
             {
                 self.cache.on_reply(&completed.body, response, self.retention(&completed.purpose));
-                self.on_search_granted(completed.sent, response);
+                self.note_changed_directories(response);
             }
             _ => {}
         }

@@ -103,6 +103,9 @@ impl Cluster {
         if lost.contains(Delegation::NAMES) && !may_write {
             self.cache.keep_names(ino);
         }
+        if lost.intersects(Delegation::NAMES.with(SEARCH_DELEGATION)) {
+            self.cache.delegations.kept_names.on_recalled(self.io.now, ino);
+        }
         // Cached data stays valid if the other client only reads and this one had no write
         // delegation.
         if returns_write || !keep.contains(Delegation::READ) {

@@ -215,8 +215,14 @@ impl MetadataCache {
             let delegated = self.delegated_dirs.entry(directory, name);
             entry = delegated.unwrap_or_else(|| self.dentries.entry(directory, name));
         }
+        let is_changing = || {
+            self.delegations.search.contains(directory)
+                || self.delegations.kept_names.was_just_recalled(now, directory)
+        };
         match entry {
-            Entry::Unknown if self.delegations.has_lease(now) => self.kept_entry(directory, name),
+            Entry::Unknown if self.delegations.has_lease(now) && is_changing() => {
+                self.kept_entry(directory, name)
+            }
             entry => entry,
         }
     }

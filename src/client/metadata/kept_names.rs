@@ -8,11 +8,19 @@
 //! directory.
 //!
 //! The kernel may not cache these names, because the inode's recall does not remove its dentries.
+//! So they are used only while the directory is known to be changing. A lookup at the leader then
+//! brings back the delegation on the entries.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use dfs_proto::internal::IdMap;
+use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, Name};
+
+/// For how long a recalled directory counts as changing. The lookup that follows may recall a
+/// writer, which returns an unused directory after the same time.
+const USE_AFTER_RECALL: Duration = Duration::from_secs(10);
 
 /// Has at most one name for each delegation.
 #[derive(Debug, Default)]
@@ -20,6 +28,8 @@ pub(crate) struct KeptNames {
     directories: IdMap<InodeId, BTreeMap<Name, InodeId>>,
     /// Index of `directories`.
     places: IdMap<InodeId, (InodeId, Name)>,
+    /// When the entries or the search delegation of these directories were last recalled.
+    recalled_at: IdMap<InodeId, Time>,
     /// Injects `SharingBug::SearchedNameKept`.
     pub(crate) ignores_recalls: bool,
 }
@@ -27,6 +37,17 @@ pub(crate) struct KeptNames {
 impl KeptNames {
     pub(super) fn child(&self, directory: InodeId, name: &Name) -> Option<InodeId> {
         self.directories.get(&directory)?.get(name).copied()
+    }
+
+    /// Called for such a recall, after its names have been stored.
+    pub(crate) fn on_recalled(&mut self, now: Time, directory: InodeId) {
+        if self.directories.contains_key(&directory) {
+            self.recalled_at.insert(directory, now);
+        }
+    }
+
+    pub(super) fn was_just_recalled(&self, now: Time, directory: InodeId) -> bool {
+        self.recalled_at.get(&directory).is_some_and(|at| now.since(*at) < USE_AFTER_RECALL)
     }
 
     pub(super) fn store(&mut self, directory: InodeId, name: &Name, ino: InodeId) {
@@ -50,10 +71,11 @@ impl KeptNames {
         for ino in self.directories.remove(&directory).unwrap_or_default().into_values() {
             self.places.remove(&ino);
         }
+        self.recalled_at.remove(&directory);
     }
 
     pub(super) fn clear(&mut self) {
-        (self.directories, self.places) = Default::default();
+        (self.directories, self.places, self.recalled_at) = Default::default();
     }
 
     /// Called when the inode is no longer certain to be recalled before its name changes.
@@ -68,7 +90,7 @@ impl KeptNames {
         let names = self.directories.get_mut(&directory).expect("`places` is an index");
         names.remove(&name);
         if names.is_empty() {
-            self.directories.remove(&directory);
+            self.invalidate_directory(directory);
         }
     }
 

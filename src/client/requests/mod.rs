@@ -23,7 +23,6 @@ mod standby;
 pub(crate) mod write_set;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -66,8 +65,6 @@ const REDIRECTS_BEFORE_BACKOFF: u32 = 4;
 const BUSY_REPLIES_MAX: u32 = 3;
 /// The delay between probe rounds equals the backoff after this many failed attempts.
 const PROBE_BACKOFF_ATTEMPTS: u32 = 4;
-/// Two clocks diverge by at most one part in this many, since NTP slews each by up to 500 ppm.
-const CLOCK_DRIFT: u32 = 1000;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
@@ -264,8 +261,8 @@ pub(crate) struct Requests {
     is_map_requested: bool,
     /// Calls waiting for the next cluster map refresh.
     awaiting_map: Vec<CallId>,
-    /// The cluster time that the leader reported last, and from when until when that was awaited.
-    cluster_time: Option<(Range<Time>, Timestamp)>,
+    /// The cluster time that the leader reported last, and when that arrived.
+    cluster_time: Option<(Time, Timestamp)>,
 }
 
 impl Requests {
@@ -367,20 +364,7 @@ impl Requests {
 
     /// Estimates the current cluster time. `None` before the first renewal of the session.
     pub(crate) fn cluster_now(&self, now: Time) -> Option<Timestamp> {
-        self.cluster_time.as_ref().map(|(request, time)| time.after(now.since(request.end)))
-    }
-
-    /// Unlike other requests, a renewal waits for neither recalls nor the log.
-    pub(crate) fn renewal_latency(&self) -> Duration {
-        self.cluster_time.as_ref().map_or(Duration::ZERO, |(it, _)| it.end.since(it.start))
-    }
-
-    /// The earliest and latest possible cluster time. [`Self::cluster_now`] lags by the latency of
-    /// the last renewal's reply.
-    pub(crate) fn cluster_time_bounds(&self, now: Time) -> Option<RangeInclusive<Timestamp>> {
-        let (request, time) = self.cluster_time.as_ref()?;
-        let (least, most) = (now.since(request.end), now.since(request.start));
-        Some(time.after(least - least / CLOCK_DRIFT)..=time.after(most + most / CLOCK_DRIFT))
+        self.cluster_time.map(|(arrived, time)| time.after(now.since(arrived)))
     }
 
     /// Overlays pending journal entries on attributes from the leader, and returns whether there
@@ -558,7 +542,7 @@ impl Requests {
             if let Response::Renewed { time, .. } = &response
                 && is_current
             {
-                self.cluster_time = Some((sent..io.now, *time));
+                self.cluster_time = Some((io.now, *time));
             }
             self.note_epoch(io, *epoch);
         }

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dfs_test_support::names;
-use dfs_test_support::posix::{exact_metadata, xattr, xattrs};
+use dfs_test_support::posix::{xattr, xattrs};
 
 /// Tests set mtimes only below this value. Larger ones come from the clock and are not compared.
 pub const EXPLICIT_TIMES: u64 = 1_000_000;
@@ -29,7 +29,7 @@ pub struct Observed {
 }
 
 pub fn observe(path: &Path) -> Option<Observed> {
-    let found = exact_metadata(path).ok()?;
+    let found = fs::symlink_metadata(path).ok()?;
     let data = if found.is_symlink() {
         fs::read_link(path).unwrap().into_os_string().into_vec()
     } else if found.is_file() && found.len() > 0 {

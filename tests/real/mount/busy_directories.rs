@@ -1,8 +1,7 @@
 //! Programs work correctly in a directory that several mounts are changing.
 //!
-//! There, `stat` is *approximate*: it reports the present as mtime and ctime, and one link. Each
-//! check starts in that state. But the state ends a second after the last change, which a loaded
-//! machine can reach at any point, so the assertions must also hold for exact attributes.
+//! Each check starts with a busy directory, on which the mounts have search delegations. That state
+//! ends a second after the last change, and no result may depend on it.
 
 use std::cell::Cell;
 use std::fs::{self, File, FileTimes, Permissions};
@@ -14,6 +13,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use dfs_client::{Client, FileSystem};
+use dfs_proto::limits;
 use dfs_proto::types::{Attributes, Timestamp};
 use dfs_test_support::posix::{
     ACCESS_ACL, DEFAULT_ACL, ROOT, User, acl_with_user, as_user, errno, id_mapped, remove_xattr,
@@ -63,8 +63,7 @@ struct Shared {
     here: PathBuf,
     /// Where the changes are made that they must see.
     there: PathBuf,
-    /// Where files are created to make it busy, until `stat` is approximate on the first. The first
-    /// two are normally `here` and `there`.
+    /// Where files are created to make it busy. The first two are normally `here` and `there`.
     writers: Vec<PathBuf>,
     serial: Cell<u32>,
 }
@@ -88,10 +87,6 @@ impl Shared {
         }
     }
 
-    fn is_approximate(&self) -> bool {
-        stat(&self.writers[0]).links == 1
-    }
-
     fn make_busy(&self) {
         make_busy(&[self]);
     }
@@ -103,20 +98,16 @@ impl Shared {
             check();
         }
     }
-
-    fn wait_until_quiet(&self) {
-        wait_until(TIMEOUT, "stat is exact", || !self.is_approximate());
-    }
 }
 
 fn make_busy(directories: &[&Shared]) {
-    wait_until(TIMEOUT, "stat is approximate", || {
+    // The first changes may be buffered under a write delegation, and then do not count.
+    for _ in 0..2 * limits::CONTENDED_RECALLS {
         directories.iter().for_each(|directory| directory.write_on_each_mount());
-        directories.iter().all(|directory| directory.is_approximate())
-    });
+    }
 }
 
-/// The attributes that can be approximate.
+/// The attributes that a search delegation does not cover.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Stat {
     mtime: Timestamp,
@@ -285,46 +276,31 @@ fn busy_directory_passes_on_its_current_default_acl() {
 }
 
 #[test]
-fn busy_directory_is_never_too_old() {
+fn busy_directory_has_exact_times_and_links() {
     require!(Fuse);
-    let site = Site::start();
-    let shared = site.directory("busy");
+    let mut site = Site::start();
+    site.mounts[2] = Mount::blind(&["--nodes", &site.cluster.addresses()]);
+    let shared = site.directory("parent/busy");
+    let exact = || site.exact("parent/busy");
     check_times_increase(&shared);
 
     shared.while_busy(|| {
-        shared.add("");
-        let (first, second) = (stat(&shared.here), stat(&shared.here));
-        let exact = site.exact("busy");
-        for seen in [first, second] {
-            assert!(seen.mtime >= exact.mtime && seen.ctime >= exact.ctime, "{seen:?} {exact:?}");
-        }
-        assert!(second == exact || second.mtime > first.mtime, "{first:?} {second:?}");
-    });
-}
-
-#[test]
-fn busy_directory_is_exact_once_opened_listed_or_quiet() {
-    require!(Fuse);
-    let site = Site::start();
-    let shared = site.directory("parent/busy");
-    let exact = || site.exact("parent/busy");
-
-    shared.while_busy(|| {
         fs::create_dir(shared.there.join(shared.new_name(""))).unwrap();
-        let open = File::open(&shared.here).unwrap();
-        assert_eq!([open.metadata().unwrap().into(), stat(&shared.here)], [exact(); 2]);
+        let seen = Vec::from_iter(shared.writers.iter().map(|path| [stat(path), stat(path)]));
+        assert_eq!(seen, [[exact(); 2]; 3]);
+    });
+    assert_eq!(exact().links, u64::from(2 + ROUNDS));
+
+    let open = File::open(&shared.here).unwrap();
+    shared.while_busy(|| {
+        shared.add("");
+        assert_eq!(Stat::from(open.metadata().unwrap()), exact());
     });
 
     shared.while_busy(|| {
         let entry = fs::read_dir(shared.here.parent().unwrap()).unwrap().next().unwrap().unwrap();
         assert_eq!(Stat::from(entry.metadata().unwrap()), exact());
     });
-
-    // Polling must not keep it busy.
-    shared.make_busy();
-    shared.wait_until_quiet();
-    assert_eq!(stat(&shared.here), exact());
-    assert_eq!(exact().links, u64::from(2 + ROUNDS));
 }
 
 #[test]
@@ -353,20 +329,18 @@ fn busy_directory_is_exact_for_library_and_command() {
     let library = site.library();
 
     for round in 1..=ROUNDS {
-        // The library is one of the writers, as a mount with approximate attributes would be.
         library.create_dir(format!("busy/{round}")).unwrap();
-        wait_until(TIMEOUT, "stat is approximate", || {
+        for _ in 0..limits::CONTENDED_RECALLS {
             library.write(format!("busy/{}", shared.new_name("")), "").unwrap();
             shared.write_on_each_mount();
             library.metadata("busy").unwrap();
-            shared.is_approximate()
-        });
+        }
 
         let from_library = Stat::from(library.metadata("busy").unwrap());
         let printed = ["/busy", shared.here.to_str().unwrap()]
             .map(|path| site.cluster.dfs_json(&["stat", path]));
 
-        let exact = Stat::from(File::open(&shared.here).unwrap().metadata().unwrap());
+        let exact = stat(&shared.here);
         assert_eq!(exact.links, u64::from(2 + round));
         assert_eq!(from_library, exact);
         let text = |time: Timestamp| format!("{}.{:09}", time.seconds, time.nanos);
@@ -388,9 +362,7 @@ fn python_imports_new_module_from_busy_directory() {
 import importlib.util, pathlib, sys
 here, new = sys.argv[1], pathlib.Path(sys.argv[2])
 sys.path.insert(0, here)
-# The second search remembers the exact mtime, because the first has opened the directory.
-for _ in range(2):
-    assert not importlib.util.find_spec(new.stem)
+assert not importlib.util.find_spec(new.stem)
 new.write_text("print('imported')")
 importlib.import_module(new.stem)
 END"#;
@@ -412,14 +384,12 @@ fn git_finds_untracked_file_in_busy_directory() {
     git("echo '*.o' >.gitignore; git add .gitignore");
 
     // Git trusts an mtime only if it has written the index in a later second.
-    let mut mtime = Timestamp::default();
-    wait_until(TIMEOUT, "the directory is busy late in a second", || {
-        shared.make_busy();
-        mtime = stat(&shared.here).mtime;
-        mtime.nanos > 700_000_000
-    });
+    shared.make_busy();
+    let mtime = stat(&shared.here).mtime;
+    let clock = shared.here.with_file_name("clock");
     wait_until(TIMEOUT, "that second is over", || {
-        stat(&shared.here).mtime.seconds > mtime.seconds || !shared.is_approximate()
+        fs::write(&clock, "tick").unwrap();
+        stat(&clock).mtime.seconds > mtime.seconds
     });
 
     git("git status; git status");
@@ -440,10 +410,8 @@ fn make_rebuilds_what_depends_on_busy_directory() {
         let name = shared.add("");
         let index = shell(r#"make -sC "$1"; cat "$1/index""#, &[project]);
         assert!(index.lines().any(|line| line == name), "{name} is not in {index}");
+        shell(r#"make --question -C "$1""#, &[project]);
     });
-
-    shared.wait_until_quiet();
-    shell(r#"make --question -C "$1""#, &[project]);
 }
 
 /// With this setting, `find` looks for no subdirectories if the link count is 2.
@@ -473,7 +441,7 @@ fn check_copies(script: &str) {
     let tree = PATHS.map(|path| site.directory(path));
 
     // The bystander is first, because it must not have used the tree before.
-    for (mount, is_writer) in [(&bystander, false), (&site.mounts[0], true)] {
+    for mount in [&bystander, &site.mounts[0]] {
         let target = TempDir::new();
         make_busy(&tree.each_ref());
         shell(script, &[&mount.path().join("tree"), target.path()]);
@@ -485,12 +453,7 @@ fn check_copies(script: &str) {
                 assert_eq!(&fs::read_to_string(copy.join(name)).unwrap(), name);
             }
 
-            let (copied, exact) = (stat(&copy).mtime, site.exact(path).mtime);
-            if is_writer && *path == "tree" {
-                assert!(copied >= exact, "{copied:?} is before {exact:?}");
-            } else {
-                assert_eq!(copied, exact, "{path}, copied by a writer: {is_writer}");
-            }
+            assert_eq!(stat(&copy).mtime, site.exact(path).mtime, "{path} of {:?}", mount.path());
         }
     }
 }

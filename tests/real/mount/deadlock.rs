@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 
 use dfs_proto::limits;
 use dfs_proto::random::Random;
-use dfs_test_support::posix::exact_metadata;
 use dfs_test_support::{Cluster, Mount, env_number, require, wait_until};
 
 const DEFAULT_DURATION: Duration = Duration::from_secs(15);
@@ -313,7 +312,7 @@ fn collect_files(root: &Path, below: &Path, found: &mut BTreeMap<PathBuf, String
         fs::read_dir(root.join(below)).expect("readable").map(|entry| entry.expect("an entry"))
     {
         let path = below.join(entry.file_name());
-        let metadata = exact_metadata(&root.join(&path)).expect("an entry");
+        let metadata = fs::symlink_metadata(root.join(&path)).expect("an entry");
         let content = if metadata.is_dir() {
             collect_files(root, &path, found);
             String::new()

@@ -15,6 +15,7 @@ mod model;
 mod options;
 mod outages;
 mod page_cache;
+mod permissions;
 mod polling;
 mod renames;
 mod workers;

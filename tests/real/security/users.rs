@@ -214,7 +214,7 @@ fn setgid_check_sees_remote_chgrp() {
 #[test]
 fn get_preserves_foreign_owner() {
     require!(Root, UtilLinux);
-    let cluster = Cluster::start(1);
+    let cluster = Cluster::start_insecure(1);
     cluster.dfs_input(&["put", "-", "/report"], b"new").ok();
     let temp = TempDir::new();
     let dfs = temp.path().join("dfs");

@@ -32,6 +32,15 @@ impl State {
         }
     }
 
+    /// `fuse_dir_changed`. It does not affect replies in flight.
+    pub fn on_directory_changed(&mut self, ino: InodeId) {
+        let kept = match self.linux.keeps_permissions_of_changed_directories() {
+            true => Fields::Permissions,
+            false => Fields::None,
+        };
+        self.inodes.entry(ino).and_modify(|inode| inode.keep_only(kept));
+    }
+
     /// `fuse_write_update_attr`.
     pub fn on_written(&mut self, ino: InodeId, end: u64) {
         self.trace(format_args!("raises the size of {ino} from {} to {end}", self.size(ino)));
@@ -113,6 +122,15 @@ impl Kernel {
         if let Some(cached) = cached {
             return Ok(cached);
         }
+        self.fetch_attributes(ino, fields).await
+    }
+
+    /// `fuse_do_getattr`.
+    pub(super) async fn fetch_attributes(
+        &self,
+        ino: InodeId,
+        fields: Fields,
+    ) -> Result<Attributes, Status> {
         self.state(|state| state.acls.remove(&ino));
         let request = match fields {
             Fields::Size => Request::Revalidate { ino },
@@ -126,7 +144,15 @@ impl Kernel {
 
     /// fstat(2).
     pub async fn getattr(&self, ino: InodeId) -> Result<Attributes, Status> {
-        self.revalidate(ino, Fields::All).await
+        self.in_stat(self.revalidate(ino, Fields::All)).await
+    }
+
+    /// Runs a part of stat(2), which /proc then shows.
+    pub(super) async fn in_stat<T>(&self, part: impl Future<Output = T>) -> T {
+        self.state(|state| state.proc.table().in_stat.insert(state.thread));
+        let result = part.await;
+        self.state(|state| state.proc.table().in_stat.remove(&state.thread));
+        result
     }
 
     /// lseek(2) with `SEEK_END`.

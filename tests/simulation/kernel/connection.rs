@@ -39,7 +39,7 @@ pub struct Connection {
     /// The IDs of the requests that the daemon is processing, by its tokens.
     processing: BTreeMap<u64, u64>,
     /// Number of requests that the daemon has read.
-    read_count: u64,
+    pub read_count: u64,
     /// Replies, and when the daemon wrote them.
     replies: BTreeMap<u64, ((Reply, CachePolicy), Time)>,
 }
@@ -81,7 +81,8 @@ impl State {
         let read_at = self.now + Load::Light.pause(&mut self.random, false);
         // Writeback has no credentials.
         let is_writeback = matches!(request, Request::Write { kind: WriteKind::Mapped, .. });
-        let pid = if is_writeback || self.hides_threads { 0 } else { self.thread };
+        let is_hidden = self.hides_threads && !self.proc.table().own.contains(&self.thread);
+        let pid = if is_writeback || is_hidden { 0 } else { self.thread };
         let context = Context { pid, ..context };
         Queued { id: self.next_id(), context, request, read_at }
     }

@@ -118,9 +118,8 @@ impl Kernel {
             // fuse_rename_common: the renamed file has a new ctime, and any replaced file lost a
             // link.
             state.inodes.get_mut(&renamed).into_iter().for_each(|file| file.valid_until = Time(0));
-            for ino in [from_parent, to_parent].into_iter().chain(replaced) {
-                state.invalidate_attributes(ino);
-            }
+            [from_parent, to_parent].into_iter().for_each(|ino| state.on_directory_changed(ino));
+            replaced.into_iter().for_each(|ino| state.invalidate_attributes(ino));
             if reply.is_ok() && mode != RenameMode::Exchange {
                 replaced.into_iter().for_each(|ino| state.on_unlinked(ino));
             }
@@ -155,7 +154,7 @@ impl Kernel {
         let reply = self.reply_to(request).await;
         self.state(|state| {
             state.drop_dentry(parent, name.as_bytes());
-            state.invalidate_attributes(parent);
+            state.on_directory_changed(parent);
             match reply {
                 Ok(_) => state.on_unlinked(ino),
                 Err(_) => state.invalidate_attributes(ino),
@@ -175,7 +174,7 @@ impl Kernel {
         let (reply, at) = self
             .send_request(user(0), Request::Link { ino, parent, name: name.as_bytes().to_vec() })
             .await;
-        self.state(|state| state.invalidate_attributes(parent));
+        self.state(|state| state.on_directory_changed(parent));
         let found = entry(reply)?;
         let linked = found.attributes.ok_or(Status::Internal)?;
         self.count_lookup(&found.attributes);

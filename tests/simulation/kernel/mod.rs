@@ -19,6 +19,7 @@ mod notifications;
 mod open;
 mod pages;
 mod permissions;
+mod proc;
 mod races;
 mod reads;
 mod replies;
@@ -44,7 +45,7 @@ use dfs_mount::fs::requests::{
 };
 use dfs_mount::fs::translate::Options;
 use dfs_mount::fs::{Fs, FsOutput};
-use dfs_mount::internal::{self, KernelTask};
+use dfs_mount::internal::{self, KernelTask, Visited};
 use dfs_proto::link::LinkEvent;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -80,6 +81,16 @@ impl Kernel {
     /// See [`Mount::hide_threads`].
     pub fn hides_threads(&self) -> bool {
         self.0.borrow().hides_threads
+    }
+
+    /// How often the daemon has found that a request for attributes is not for `stat`.
+    pub fn path_calls(&self) -> u64 {
+        self.0.borrow().proc.table().path_calls
+    }
+
+    /// How many requests the daemon has read.
+    pub fn requests(&self) -> u64 {
+        self.0.borrow().connection.read_count
     }
 
     /// The races so far, oldest first.
@@ -119,11 +130,11 @@ enum Outcome {
     Invalidated {
         id: u64,
     },
-    /// The visit is complete, and has found this size unless it failed.
+    /// The visit is complete, and has this result unless it failed.
     Visited {
         id: u64,
         ino: InodeId,
-        size: Option<u64>,
+        visited: Option<Visited>,
     },
     /// The inode to invalidate is not in the kernel's cache.
     UnknownInode {
@@ -169,9 +180,9 @@ impl Mount {
         let mut fs = Fs::new(config, options, now, seed);
         internal::set_twin_budget(&mut fs, twin_budget);
 
-        // Half of the mounts get one of the newest kernels.
-        let linux = Linux::ALL.get(seed as usize % 6).copied().unwrap_or(Linux::V6_18);
+        let linux = Linux::ALL[seed as usize % Linux::ALL.len()];
         let kernel = Kernel(Rc::new(RefCell::new(State::new(now, linux, !seed))));
+        internal::set_threads(&mut fs, kernel.state(|state| state.proc.clone()));
         Mount {
             fs,
             kernel,
@@ -199,6 +210,11 @@ impl Mount {
     /// Runs the daemon in a PID namespace in which all applications have the thread ID 0.
     pub fn hide_threads(&mut self) {
         self.kernel.state(|state| state.hides_threads = true);
+    }
+
+    /// Makes each cached write send the GETXATTR that precedes it in Linux.
+    pub fn ask_for_capabilities(&mut self) {
+        self.kernel.state(|state| state.asks_for_capabilities = true);
     }
 
     /// Starves the threads that remove dentries for up to this long, before and after each removal.
@@ -418,8 +434,8 @@ impl Mount {
                 Outcome::Invalidated { id } => {
                     self.deliver(now, move |fs, now| fs.on_invalidated(now, id))
                 }
-                Outcome::Visited { id, ino, size } => self.deliver(now, move |fs, now| {
-                    size.into_iter().for_each(|size| internal::on_visited(fs, id, ino, size));
+                Outcome::Visited { id, ino, visited } => self.deliver(now, move |fs, now| {
+                    visited.into_iter().for_each(|it| internal::on_visited(fs, now, id, ino, it));
                     fs.on_invalidated(now, id)
                 }),
                 Outcome::UnknownInode { id } => {
@@ -528,14 +544,37 @@ impl Mount {
                     }
                 })
             }
+            KernelTask::AwaitSleep(thread) => self.notify(id, async move |kernel| {
+                kernel.state(|state| {
+                    if state.load == Load::Light {
+                        state.proc.table().asleep.insert(thread);
+                    }
+                });
+                true
+            }),
             KernelTask::Visit(ino, visit) => {
-                let kernel = self.kernel.clone();
-                self.notifiers.insert(id, self.next_task);
-                self.spawn(Box::pin(async move {
-                    Outcome::Visited { id, ino, size: kernel.visit(ino, visit).await }
-                }));
+                self.start_visit(id, ino, async move |kernel| kernel.visit(ino, visit).await)
+            }
+            KernelTask::VisitDirectory { ino, path } => {
+                self.start_visit(id, ino, async move |kernel| {
+                    kernel.visit_directory(ino, path).await
+                })
             }
         }
+    }
+
+    fn start_visit(
+        &mut self,
+        id: u64,
+        ino: InodeId,
+        visit: impl AsyncFnOnce(&Kernel) -> Option<Visited> + 'static,
+    ) {
+        let kernel = self.kernel.clone();
+        kernel.state(|state| state.proc.table().own.insert(self.next_task as u32));
+        self.notifiers.insert(id, self.next_task);
+        self.spawn(Box::pin(
+            async move { Outcome::Visited { id, ino, visited: visit(&kernel).await } },
+        ));
     }
 
     /// Completes one piece of the workers' work. Returns whether any was due.
@@ -558,6 +597,10 @@ impl Mount {
 
     fn send_reply(&mut self, token: u64, reply: FuseReply, policy: CachePolicy) {
         self.kills.remove(&token);
+        for ino in internal::take_outdated(&mut self.fs, token) {
+            self.kernel.state(|state| state.invalidate_attributes(ino));
+            self.kernel.state(|state| state.acls.remove(&ino));
+        }
         if let FuseReply::Listing(listing) = &reply {
             self.fs.on_listing_taken(listing, listing.iter().count());
         }

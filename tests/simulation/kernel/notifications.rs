@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use dfs_mount::fs::requests::{KernelInvalidation, Request};
-use dfs_mount::internal::Visit;
+use dfs_mount::internal::{Permissions, Visit, Visited};
 use dfs_proto::time::Time;
-use dfs_proto::types::{InodeId, ROOT};
+use dfs_proto::types::{InodeId, Name, ROOT};
 
 use super::Kernel;
 use super::connection::user;
@@ -69,12 +69,13 @@ impl Kernel {
         let lock = self.lock(parent, Mode::Exclusive).await;
         self.state(|state| state.removals.insert(state.thread, (parent, false)));
         find()?;
-        self.state(|state| state.inode(parent).keep_only(Fields::None));
+        self.state(|state| state.on_directory_changed(parent));
         Some(lock)
     }
 
-    /// A thread of the daemon looks a file up in the root directory. Returns the kernel's size.
-    pub(super) async fn visit(&self, ino: InodeId, visit: Visit) -> Option<u64> {
+    /// A thread of the daemon looks a file up in the root directory. Returns `None` if that
+    /// fails.
+    pub(super) async fn visit(&self, ino: InodeId, visit: Visit) -> Option<Visited> {
         self.preempt().await;
         if visit == Visit::WriteBack {
             // The other files would be written back too.
@@ -95,8 +96,32 @@ impl Kernel {
             Visit::Lock => drop(self.lock(ino, Mode::Exclusive).await),
             Visit::Flush => self.close(self.open(ino, libc::O_RDONLY).await.ok()?).await.ok()?,
         }
+        let cached = self.read_cache(ino).await?;
+        Some(if visit == Visit::Flush { Visited::Flushed } else { cached })
+    }
+
+    /// A thread of the daemon opens the directory, and calls statx(2) with `AT_STATX_FORCE_SYNC`.
+    /// One that cannot see the threads stands for one that may not use file handles either.
+    pub(super) async fn visit_directory(
+        &self,
+        ino: InodeId,
+        path: Option<Vec<Vec<u8>>>,
+    ) -> Option<Visited> {
         self.preempt().await;
-        self.state(|state| Some(state.inodes.get(&ino)?.attributes.size))
+        self.state(|state| state.adopt(ROOT));
+        if self.state(|state| state.hides_threads || !state.inodes.contains_key(&ino)) {
+            let names = path?.into_iter().map(|name| Name::new(name).expect("a name"));
+            self.walk(ROOT, &Vec::from_iter(names)).await.ok().filter(|found| *found == ino)?;
+        }
+        self.fetch_attributes(ino, Fields::All).await.ok()?;
+        self.read_cache(ino).await
+    }
+
+    /// statx(2) with `AT_STATX_DONT_SYNC`.
+    async fn read_cache(&self, ino: InodeId) -> Option<Visited> {
+        self.preempt().await;
+        let cached = self.state(|state| Some(state.inodes.get(&ino)?.attributes))?;
+        Some(Visited::Applied { size: cached.size, permissions: Permissions::of(&cached) })
     }
 
     /// `fuse_reverse_inval_inode`.

@@ -70,7 +70,7 @@ impl Kernel {
         let epoch = self.state(|state| state.epoch);
         let request = Request::Create { parent, name: text.clone(), permissions, umask: 0, mode };
         let (reply, at) = self.send_request(user(uid), request).await;
-        self.state(|state| state.invalidate_attributes(parent));
+        self.state(|state| state.on_directory_changed(parent));
         let (found, opened) = match created(reply) {
             // The file exists, and the daemon denied this user access to it. The workload expects
             // `Exists` for any existing file.

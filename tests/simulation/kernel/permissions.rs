@@ -19,9 +19,12 @@ impl Kernel {
         }
     }
 
-    /// The attributes whose owner and mode `fuse_permission` applies.
+    /// The attributes whose owner and mode `fuse_permission` applies. They are those of the inode,
+    /// even if the kernel has just ignored a reply with others.
     pub async fn permissions(&self, ino: InodeId) -> Result<Attributes, Status> {
-        self.revalidate(ino, Fields::Permissions).await
+        self.revalidate(ino, Fields::Permissions).await?;
+        self.preempt().await;
+        Ok(self.state(|state| state.inodes[&ino].attributes))
     }
 
     /// The ACL that `fuse_permission` applies to a user other than the owner. Empty if there is

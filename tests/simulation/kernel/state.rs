@@ -15,6 +15,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, SessionId, Timestamp};
 
 use super::connection::Connection;
+use super::proc::Proc;
 use super::races::{Race, RaceRecord};
 use super::threads::Load;
 use super::version::Linux;
@@ -218,6 +219,9 @@ pub struct State {
     /// The running task. Each task represents a thread, and 0 the daemon.
     pub thread: u32,
     pub hides_threads: bool,
+    pub proc: Proc,
+    /// Whether a cached write first asks for the file's capabilities, as it does in Linux.
+    pub asks_for_capabilities: bool,
     /// Whether all files are opened with `FOPEN_PARALLEL_DIRECT_WRITES`.
     pub has_parallel_writes: bool,
     /// The threads that are removing dentries, their directory, and whether they await its lock.
@@ -265,6 +269,8 @@ impl State {
             now,
             thread: 0,
             hides_threads: false,
+            proc: Proc::new(!seed),
+            asks_for_capabilities: false,
             has_parallel_writes: false,
             removals: BTreeMap::new(),
             removal_delay: Default::default(),

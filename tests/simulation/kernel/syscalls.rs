@@ -264,7 +264,7 @@ impl Kernel {
     pub async fn stat(&self, parent: InodeId, name: &Name) -> Result<Reply, Status> {
         let mut actual = Err(Status::Stale);
         for _ in 0..STALE_TRIES {
-            let ino = require_present(self.open_path(parent, name).await)?;
+            let ino = require_present(self.in_stat(self.open_path(parent, name)).await)?;
             actual = self.getattr(ino).await;
             if actual != Err(Status::Stale) {
                 break;
@@ -357,7 +357,7 @@ impl Kernel {
             false => Request::MakeNode { parent, name: text.clone(), kind, mode, umask: 0 },
         };
         let (reply, at) = self.send_request(user(uid), request).await;
-        self.state(|state| state.invalidate_attributes(parent));
+        self.state(|state| state.on_directory_changed(parent));
         let (found, open) = match reply {
             (Fuse::Error(status), _) => {
                 self.state(|state| state.drop_dentry(parent, &text));

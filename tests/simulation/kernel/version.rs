@@ -11,15 +11,16 @@ pub enum Linux {
     V6_1,
     /// Before the backports in its late stable releases.
     V6_12,
-    /// Also stands for 7.2 and later.
     V6_18,
     /// Up to 7.1.
     V6_19,
+    /// Also stands for later ones.
+    V7_2,
 }
 
 impl Linux {
-    pub const ALL: [Linux; 5] =
-        [Linux::V4_18, Linux::V6_1, Linux::V6_12, Linux::V6_18, Linux::V6_19];
+    pub const ALL: [Linux; 6] =
+        [Linux::V4_18, Linux::V6_1, Linux::V6_12, Linux::V6_18, Linux::V6_19, Linux::V7_2];
 
     /// What the mount learns from the handshake.
     pub(super) fn profile(self) -> KernelProfile {
@@ -67,6 +68,12 @@ impl Linux {
     /// dentry of that name. If not, it also leaves a negative dentry in place.
     pub(super) fn locks_any_parent(self) -> bool {
         self != Linux::V6_19
+    }
+
+    /// Whether a directory's owner and mode stay valid when its entries change, so that the next
+    /// permission check sends no request.
+    pub(super) fn keeps_permissions_of_changed_directories(self) -> bool {
+        self >= Linux::V7_2
     }
 
     /// Whether sendfile(2) uses `filemap_splice_read` instead of the path of read(2).

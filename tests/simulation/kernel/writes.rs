@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use dfs_mount::fs::requests::{Reply, Request, WriteKind};
+use dfs_proto::posix::xattr::CAPABILITY;
 use dfs_proto::status::Status;
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::namespace::{AllocateMode, WriteAt};
@@ -126,6 +127,9 @@ impl Kernel {
     /// `fuse_perform_write`.
     async fn write_cached(&self, write: Write) -> Result<(), Status> {
         let (ino, mut rest) = (write.file.ino, write.range());
+        if self.state(|state| state.asks_for_capabilities) {
+            _ = self.reply_to(Request::Xattr { ino, name: CAPABILITY.to_vec() }).await;
+        }
         self.zero_gap(ino, self.state(|state| state.size(ino))..rest.start).await;
         self.state(|state| {
             let inode = state.inode(ino);

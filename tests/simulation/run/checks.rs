@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_node::internal::{
     compression_saving, exceeds_charge, excludes_others, is_suspended, may_buffer,
+    proposed_revocations,
 };
 use dfs_node::namespace::Namespace;
 use dfs_node::node::Node;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::level::Level;
 use dfs_proto::types::{
-    ByteRange, ChunkHash, ClusterId, Epoch, NodeId, SessionId, Term, Timestamp, UploadId,
+    ByteRange, ChunkHash, ClusterId, Epoch, InodeId, NodeId, SessionId, Term, Timestamp, UploadId,
 };
 use dfs_proto::wire::namespace::ChunkLocation;
 
@@ -42,6 +43,8 @@ pub struct Checks {
     /// that map.
     epoch: Epoch,
     live: BTreeSet<NodeId>,
+    /// The revocations that each node had proposed at its last check.
+    revocations: BTreeMap<Pid, Vec<(SessionId, InodeId)>>,
     /// Nodes that a leader has declared dead.
     pub dead: BTreeSet<NodeId>,
     /// Tolerates temporary divergence after an injected panic: an unreachable node may have applied
@@ -122,6 +125,7 @@ impl Checks {
                 continue;
             };
             self.check_node(node, world);
+            self.check_revocations(pid, node, world);
             self.activity += 1;
             let size =
                 node.namespace().usage().namespace_bytes / 256 + node.chunks().usage().chunks;
@@ -130,6 +134,21 @@ impl Checks {
                 node.check_invariants();
             }
         }
+    }
+
+    /// A silent session loses nothing unless another client's request is blocked on it.
+    fn check_revocations(&mut self, pid: Pid, node: &Node, world: &World) {
+        let proposed = Vec::from_iter(proposed_revocations(node));
+        let earlier = self.revocations.entry(pid).or_default();
+        for &(session, ino) in proposed.iter().filter(|it| !earlier.contains(it)) {
+            let waiting = world.open_requests.waiting_for(world.now, pid, node.namespace(), ino);
+            assert!(
+                waiting.into_iter().any(|client| world.session_of(client) != Some(session)),
+                "{session} loses {ino} at {}, although no request is blocked on it",
+                world.now
+            );
+        }
+        *earlier = proposed;
     }
 
     fn check_node(&mut self, node: &Node, world: &World) {

@@ -18,6 +18,7 @@ mod names;
 pub mod open_paths;
 pub mod page_cache;
 mod patience;
+pub mod permissions;
 pub mod pipelined;
 pub mod power_loss;
 mod quotas;

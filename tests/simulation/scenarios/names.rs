@@ -45,9 +45,9 @@ impl Site {
     }
 }
 
-/// Any ten consecutive seeds cover all kernels, with and without thread IDs.
+/// Any twelve consecutive seeds cover all kernels, with and without thread IDs.
 fn for_sites(test: impl Fn(Site)) {
-    let all = 0..seed_count(40).max(10);
+    let all = 0..seed_count(40).max(12);
     for seed in dfs_test_support::seeds(all) {
         println!("DFS_SEED={seed}");
         let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
@@ -58,7 +58,7 @@ fn for_sites(test: impl Fn(Site)) {
         run.form();
         let mounts = [run.start_client(0), run.start_client(1)];
         for pid in mounts {
-            run.world.mount(pid).set_linux(Linux::ALL[seed as usize % 5]);
+            run.world.mount(pid).set_linux(Linux::ALL[seed as usize / 2 % Linux::ALL.len()]);
             if seed % 2 == 1 {
                 run.world.mount(pid).hide_threads();
             }

@@ -1,13 +1,16 @@
 //! A worker changes a shared tree at random, and vanishes with its changes buffered.
 //!
 //! 1. Every answer that others get meanwhile agrees with what the worker has acknowledged. No
-//!    revoked permission is honored, no removed directory is found, and no time is too old.
+//!    revoked permission is honored, and no removed directory is found. Only a directory's times
+//!    and link count may be the last ones that reached the cluster.
 //! 2. The path to a directory in which the worker has changed nothing works after a short pause.
 //! 3. If the worker returns in time, nothing is lost and all attributes are exact again.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use dfs_client::{Call, Reply};
+use dfs_node::internal::may_buffer;
 use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrName};
@@ -59,6 +62,16 @@ impl Scene {
         if is_worker_old {
             cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), OLD_LEVEL);
         }
+        Scene::in_cluster(cluster)
+    }
+
+    fn with_grace(seed: u64, bug: Option<SharingBug>, grace: Option<Duration>) -> Scene {
+        let mut cluster = Cluster::new(seed, bug, Level::OWN, 256 << 20);
+        cluster.run.world.revoke_after = grace;
+        Scene::in_cluster(cluster)
+    }
+
+    fn in_cluster(mut cluster: Cluster) -> Scene {
         let worker = cluster.start_mount(0);
         (cluster.run.world.caches, cluster.run.world.writeback) = (false, false);
         let (host, nodes) = (cluster.run.plan.client_host(2), cluster.run.addresses());
@@ -216,7 +229,7 @@ impl Scene {
         queries
     }
 
-    /// Returns whether the answer has approximate attributes.
+    /// Returns whether the answer may lack the worker's buffered changes.
     fn check(&self, query: &Query, answer: Result<Reply, Status>) -> bool {
         let answer = answer.map(query_reply);
         let step = |parent, name: &Name| self.entries[&(parent, name.clone())];
@@ -245,13 +258,14 @@ impl Scene {
         let known = &self.known[&found.ino].attributes;
         let permissions = |it: &Attributes| (it.mode, it.uid, it.gid);
         assert_eq!(permissions(&found), permissions(known), "stale permissions: {query:?}");
-        if found.links == 1 {
-            assert!(!matches!(query, Query::Resolve { .. }), "a library gets approximate values");
-            assert!(found.mtime >= known.mtime && found.ctime >= known.ctime, "a time is too old");
-        } else {
-            assert_eq!(found.links, known.links, "{query:?} has an old link count");
+        let volatile = |it: &Attributes| (it.mtime, it.ctime, it.links);
+        if volatile(&found) != volatile(known) {
+            assert_eq!(found.version, 0, "{query:?} has outdated values that could be cached");
+            assert!(!matches!(query, Query::Resolve { .. }), "a library gets outdated values");
+            let committed = self.cluster.run.namespace().attributes(found.ino).expect("it exists");
+            assert_eq!(volatile(&found), volatile(&committed), "{query:?} has invented values");
         }
-        found.links == 1
+        found.version == 0
     }
 }
 
@@ -344,7 +358,7 @@ pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
         sent.into_iter().partition(|(token, _)| scene.cluster.run.is_complete(*token));
     for (token, query) in answered {
         let answer = scene.cluster.run.wait(token);
-        coverage.count("answers are approximate", scene.check(&query, answer));
+        coverage.count("answers may be outdated", scene.check(&query, answer));
     }
     blocked.iter().for_each(|(_, query)| assert!(!open.contains(query), "{query:?} was blocked"));
 
@@ -357,7 +371,7 @@ pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
         scene.cluster.run.run_for(5 * SECOND);
         for query in all {
             let answer = scene.cluster.run.call(client(&query), Call::Query(query.clone()));
-            assert!(!scene.check(&query, answer), "{query:?} is still approximate");
+            assert!(!scene.check(&query, answer), "{query:?} is still outdated");
         }
     }
     scene.cluster.run.checks.check_all_invariants(&scene.cluster.run.world);
@@ -373,7 +387,110 @@ fn paths_stay_open_and_right() {
     });
 
     println!("{coverage}");
-    assert!(seeds < 8 || coverage.percent("answers are approximate", true) > 5.0);
+    assert!(seeds < 8 || coverage.percent("answers may be outdated", true) > 5.0);
+}
+
+/// A worker holds `jobs`, and is cut off. Returns that directory, and a mount that has seen it.
+fn cut_off_in_jobs(scene: &mut Scene) -> (InodeId, Pid) {
+    let (worker, library) = (scene.worker, scene.library);
+    let passer = scene.cluster.start_mount(1);
+    let run = &mut scene.cluster.run;
+    let jobs = run.create(library, ROOT, "jobs", NewKind::Directory);
+    for number in 0..8 {
+        run.create(library, jobs, &format!("run{number}"), NewKind::Directory);
+    }
+    run.run_for(15 * SECOND);
+    run.program(passer, async |it| it.walk(ROOT, &[name("jobs"), name("run0")]).await).unwrap();
+
+    run.call_ok(worker, Call::Query(Query::Lookup { parent: ROOT, name: name("jobs") }));
+    let session = run.world.session_of(worker).expect("a session");
+    for number in 0.. {
+        let is_held = may_buffer(run.namespace(), session, jobs);
+        run.create(worker, jobs, &format!("result{number}"), NewKind::File);
+        if is_held {
+            break;
+        }
+        run.run_for(100 * MILLISECOND);
+    }
+    set_reachable(run, false);
+    (jobs, passer)
+}
+
+/// Others walk through the directory and `stat` it, at any time. The worker must keep everything,
+/// however short its grace period is.
+pub fn walk_past_a_silent_holder(seed: u64, bug: Option<SharingBug>) {
+    let grace = [None, Some(0), Some(6), Some(20)][seed as usize % 4].map(Duration::from_secs);
+    let mut scene = Scene::with_grace(seed, bug, grace);
+    let (jobs, passer) = cut_off_in_jobs(&mut scene);
+    let (Cluster { run, random, .. }, worker) = (&mut scene.cluster, scene.worker);
+    let session = run.world.session_of(worker).expect("a session");
+
+    let back_at = run.world.now + 100 * SECOND;
+    run.run_for(random.below(5 * SECOND));
+    while run.world.now < back_at {
+        let path = [name("jobs"), name(&format!("run{}", random.below(8)))];
+        run.program(passer, async move |kernel| {
+            kernel.walk(ROOT, &path).await.expect("a walk");
+            kernel.getattr(jobs).await.expect("a stat");
+        });
+        run.run_for(random.below(30 * SECOND));
+    }
+    assert!(may_buffer(run.namespace(), session, jobs), "the worker has lost its directory");
+
+    set_reachable(run, true);
+    run.call_ok(worker, Call::Flush);
+    assert_eq!(run.list(passer, jobs).unwrap().len(), run.list(worker, jobs).unwrap().len());
+    assert_eq!(run.world.session_of(worker), Some(session));
+}
+
+#[test]
+fn walking_a_path_costs_a_silent_holder_nothing() {
+    with_seeds(24, |seed| walk_past_a_silent_holder(seed, None));
+}
+
+#[test]
+fn killed_program_costs_a_silent_holder_nothing() {
+    with_seeds(8, |seed| {
+        let mut scene = Scene::new(seed, None, false);
+        let (jobs, passer) = cut_off_in_jobs(&mut scene);
+        let Cluster { run, random, .. } = &mut scene.cluster;
+        let session = run.world.session_of(scene.worker).expect("a session");
+
+        run.world.mount(passer).kill_after = Some(Duration::from_secs(1 + random.below(40)));
+        let lookup = Query::Lookup { parent: jobs, name: name("missing") };
+        run.world.mount(passer).start_process(async move |kernel| {
+            _ = kernel.call(Call::Query(lookup), 1).await;
+        });
+        run.send(passer, Call::Map);
+        run.run_for(45 * SECOND);
+        // The mount cannot see that a hidden thread was killed.
+        if run.world.mount(passer).kernel().hides_threads() {
+            run.world.kill(passer, Death::Killed);
+        }
+
+        run.run_for(100 * SECOND);
+        assert!(may_buffer(run.namespace(), session, jobs), "the worker has lost its directory");
+    });
+}
+
+/// The listing has the directory's lock shared, so the mount must not ask for that lock.
+#[test]
+fn waiting_listing_leaves_paths_open() {
+    with_seeds(24, |seed| {
+        let mut scene = Scene::new(seed, None, false);
+        let (jobs, passer) = cut_off_in_jobs(&mut scene);
+        let Cluster { run, random, .. } = &mut scene.cluster;
+        run.run_for(7 * SECOND);
+
+        run.program(passer, async |kernel| kernel.walk(ROOT, &[name("jobs")]).await).unwrap();
+        run.world.mount(passer).start_process(async move |kernel| _ = kernel.list(jobs).await);
+        run.send(passer, Call::Map);
+        for number in 1..8 {
+            run.run_for(SECOND + random.below(SECOND));
+            let path = [name("jobs"), name(&format!("run{number}"))];
+            run.program(passer, async move |kernel| kernel.walk(ROOT, &path).await).unwrap();
+        }
+    });
 }
 
 /// The worker has listed everything, and removes some of the jobs one after another.

@@ -4,6 +4,7 @@
 mod dead_connections;
 pub mod links;
 pub mod network;
+mod open_requests;
 mod pipelined;
 pub mod process;
 pub mod workers;
@@ -33,6 +34,7 @@ use dfs_proto::wire::{codec, handshake};
 use super::kernel::Mount;
 use crate::workloads::trees;
 use network::{Arrival, ConnectionId, EndState, Host, Network, Pid, Speed};
+use open_requests::OpenRequests;
 use pipelined::Pipelined;
 use process::{Clock, Process, ProcessOutput, Program};
 use workers::WorkerOptions;
@@ -172,6 +174,7 @@ pub struct World {
     /// This share of the requests for changes is lost, or overtaken by later requests.
     pub stray_changes_percent: u64,
     pub pipelined: Pipelined,
+    pub open_requests: OpenRequests,
     /// Inodes that each process asked the leader to change on behalf of an application. Any other
     /// change was made locally.
     pub requested_inodes: BTreeMap<Pid, BTreeSet<InodeId>>,
@@ -265,6 +268,7 @@ impl World {
             dropped_kind: None,
             stray_changes_percent: 0,
             pipelined: Pipelined::default(),
+            open_requests: OpenRequests::default(),
             requested_inodes: BTreeMap::new(),
             id_changes: 0,
             clocks_step_from: u64::MAX,
@@ -866,6 +870,7 @@ impl World {
     }
 
     fn send_frame(&mut self, pid: Pid, link: LinkId, mut frame: Frame) {
+        self.open_requests.on_sent(self.now, pid, link, &frame);
         let Some(&(id, end)) = self.network.links.get(&(pid, link)) else { return };
         let Some(connection) = self.network.connections.get(&id) else { return };
         let replies_to_duplicate =
@@ -1023,6 +1028,8 @@ impl World {
                 if end == 0 {
                     connection.liveness.on_received(Time(self.now), &frame.body);
                 }
+                let sender = connection.ends[1 - end].pid;
+                self.open_requests.on_received(self.now, (pid, link), sender, &frame);
                 LinkEvent::Received { link, frame }
             }
             Arrival::Frame(_) => return,

@@ -310,7 +310,7 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 fn view(path: &Path) -> io::Result<View> {
-    let metadata = posix::exact_metadata(path)?;
+    let metadata = fs::symlink_metadata(path)?;
     let content = if metadata.is_dir() {
         Output::Names(names(path)?)
     } else if metadata.is_symlink() {

@@ -213,6 +213,11 @@ impl File {
         self.is_resized = true;
     }
 
+    /// Makes the next refresh raise the kernel's size, and then lower it.
+    pub fn doubt_size(&mut self) {
+        (self.is_resized, self.is_oversized) = (true, true);
+    }
+
     pub fn on_fill(&mut self, token: Token, span: Span) {
         let earlier = if self.pages.is_empty() { 0 } else { self.fills };
         self.fills = earlier.saturating_add(span.length().try_into().unwrap_or(u32::MAX));

@@ -49,6 +49,7 @@ struct OpenFile {
     cached_handles: u32,
     direct_writers: u32,
     mappable_handles: u32,
+    is_inherited: bool,
     /// Whether the kernel has read pages. That is the only sign of a mapping of an uncached handle.
     has_read_pages: bool,
     revalidated_at: Option<Time>,
@@ -257,7 +258,13 @@ impl Files {
     pub fn inherit(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
         self.files.insert(ino, File::inherited().into());
         self.on_opened(ino, handle, mode, how);
+        self.open.entry(ino).and_modify(|open| open.is_inherited = true);
         self.refresh(ino, None);
+    }
+
+    /// Whether an earlier process opened the file.
+    pub fn is_inherited(&self, ino: InodeId) -> bool {
+        self.open.get(&ino).is_some_and(|open| open.is_inherited)
     }
 
     pub fn is_refreshing(&self) -> bool {
@@ -484,6 +491,16 @@ impl Files {
             self.ready.push(ino);
         }
         is_needed
+    }
+
+    /// Makes sure that a refresh of the open file ends with a visit. Returns whether that is new.
+    pub fn refresh_with_visit(&mut self, ino: InodeId) -> bool {
+        let Some(file) = self.files.get_mut(&ino) else { return false };
+        if file.is_oversized() && self.refreshes.contains_key(&ino) {
+            return false;
+        }
+        file.doubt_size();
+        self.refresh(ino, None)
     }
 
     /// Like [`Files::refresh`], as the last step of a grant. Later grants skip a current file.

@@ -11,6 +11,8 @@
 //!   other attributes after the request was sent. We call such a request *superseded*. Replies to
 //!   SETATTR, LINK and CREATE are always applied, so they get a zero TTL if the kernel may already
 //!   know the inode.
+//! - A permission check uses the inode's cached owner and mode, even if the reply that should have
+//!   replaced them was superseded; see `permissions.rs`.
 //! - A lookup, listing or directory modification holds the directory lock until its reply arrives.
 //!   Invalidating a dentry takes the same lock, so it cannot race with a reply that adds the
 //!   dentry.
@@ -35,10 +37,13 @@ mod held;
 mod in_flight;
 mod inheritance;
 mod invalidations;
+mod late_replies;
 mod listings;
 pub(super) mod names;
 pub(crate) mod notifications;
 mod page_use;
+mod permission_updates;
+mod permissions;
 mod refresh;
 mod replies;
 mod rereads;
@@ -56,7 +61,7 @@ use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Attributes, InodeId, ROOT};
+use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 
 use crate::fs::profile::KernelProfile;
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Reply, Request, Token, WriteKind};
@@ -70,17 +75,20 @@ use in_flight::{InFlight, InFlightRequests};
 use invalidations::{
     InvalidationId, InvalidationOutput, Invalidations, RecallConditions, RecallId,
 };
+use late_replies::LateReplies;
 use listings::Listings;
 use names::{NameEvent, Names};
 use notifications::{KernelTask, Notification, Notifications};
+use permissions::Delivery;
 use snap_dirs::SnapDirs;
 use span::Span;
 use ttl::Ttls;
 
 pub(crate) use drains::{BACKGROUND_MAX, CONGESTION_THRESHOLD, DrainScope, TRANSFERS_IN_A_ROW};
 pub(crate) use names::{DentryId, REMOVAL_MARKER_WAIT_MAX};
-pub use notifications::SizeExtension;
-pub(crate) use notifications::Visit;
+pub use notifications::{Permissions, SizeExtension};
+pub(crate) use notifications::{Visit, Visited};
+pub(crate) use permissions::KernelPermissions;
 pub use ttl::Leases;
 
 /// A wait for the kernel that has taken too long.
@@ -118,6 +126,8 @@ pub struct KernelCache {
     ttls: Ttls,
     pub(super) names: Names,
     pub(super) acls: Acls,
+    pub(crate) permissions: KernelPermissions,
+    pub(crate) late_replies: LateReplies,
     files: Files,
     listings: Listings,
     held: HeldReplies,
@@ -233,7 +243,15 @@ impl KernelCache {
     ) {
         let token = Token(token);
         self.snap_dirs.on_request(token, request);
-        self.names.on_request(now, token, thread, request);
+        self.names.on_request(now, token, thread, request, directory);
+        if self.names.sees_permission_checks {
+            let subdirectory = |parent, name: &[u8]| self.names.subdirectory(parent, name);
+            self.late_replies.on_request(token, thread, request, subdirectory);
+        }
+        if !request.may_be_background() {
+            self.permissions.on_request(thread);
+        }
+        self.track_writes(token, request);
         match (request, directory) {
             (Request::Lookup { parent, .. }, _) => self.listings.on_lookup(now, *parent),
             (Request::GetAttributes { ino } | Request::Revalidate { ino }, _) => {
@@ -315,6 +333,7 @@ impl KernelCache {
         self.enable_size_extensions();
         self.has_epochs = kernel.has_epochs;
         self.names.sees_permission_checks = true;
+        self.permissions.is_enabled = self.ttls.is_strict();
         self.names.unleased.keeps_invalid_names = kernel.keeps_invalid_names;
         self.names.can_expire = kernel.can_expire_dentries;
         // No flag shows this, and stable kernels get features of that time as backports.
@@ -331,10 +350,22 @@ impl KernelCache {
         self.tasks.pop_front()
     }
 
-    /// Reports the success of a [`Visit::Size`] or [`Visit::Flush`], before its completion.
-    pub(crate) fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
-        self.files.on_visited(id, ino, size);
-        self.drains.on_visited(id);
+    /// Reports the success of a visit, before its completion.
+    pub(crate) fn on_visited(&mut self, now: Time, id: u64, ino: InodeId, visited: Visited) {
+        match visited {
+            Visited::Applied { size, permissions } => {
+                self.files.on_visited(id, ino, size);
+                self.permissions.on_visited(now, id, ino, permissions);
+            }
+            Visited::Flushed => self.drains.on_visited(id),
+        }
+    }
+
+    /// Starts a [`KernelTask::AwaitSleep`], and returns its ID.
+    pub(super) fn await_sleep(&mut self, thread: u32) -> u64 {
+        let id = self.notifications.new_id();
+        self.tasks.push_back((id, KernelTask::AwaitSleep(thread)));
+        id
     }
 
     pub(crate) fn disable(&mut self) {
@@ -363,9 +394,15 @@ impl KernelCache {
         self.held.poll_new().map(|token| token.0)
     }
 
-    /// Records a file that the kernel took from a READDIRPLUS reply.
+    /// Records an inode that the kernel took from a READDIRPLUS reply.
     pub(super) fn on_listed(&mut self, attributes: &Attributes) {
-        self.files.on_listed(attributes);
+        if attributes.kind == FileKind::File {
+            self.files.on_listed(attributes);
+        }
+        if self.permissions.get(attributes.ino).is_none() {
+            self.permissions.observe(Time::default(), attributes, Delivery::default(), true);
+        }
+        self.late_replies.on_ttl(attributes.ino, late_replies::ANY_THREAD);
     }
 
     pub(super) fn is_async_reply(&self, token: u64) -> bool {
@@ -402,6 +439,7 @@ impl KernelCache {
         let had_listing = self.listings.invalidate(ino);
         let may_be_known = self.is_inherited || lookups(ino) > 0;
         let inodes = Vec::from_iter((ino == ROOT || may_be_known).then_some(ino));
+        self.permissions.on_recall(ino);
         let conditions = RecallConditions {
             pages_locked: self.is_retired || self.requests.locks_pages(ino),
             writeback_timeout: self
@@ -435,6 +473,7 @@ impl KernelCache {
         if self.is_retired || !self.files.keep_pages(ino, data) {
             return false;
         }
+        self.permissions.on_recall(ino);
         // This selects the fallback, which leaves the pages alone.
         let conditions = RecallConditions { pages_locked: true, ..RecallConditions::default() };
         self.invalidations.begin_recall(now, RecallId(id), vec![ino], conditions);
@@ -546,6 +585,7 @@ impl KernelCache {
         if Notifications::owns(id) {
             self.names.on_notified(now, id);
             self.files.on_notified(id);
+            self.permissions.on_notified(now, id, |ino| self.files.is_open(ino));
             self.drains.advance(now, Some(id), &self.requests, &mut self.notifications);
         } else {
             self.invalidations.on_invalidated(InvalidationId(id));
@@ -570,6 +610,8 @@ impl KernelCache {
         self.listings.invalidate(ino);
         self.snap_dirs.forget(ino);
         self.acls.forget(ino);
+        self.permissions.forget(ino);
+        self.late_replies.forget(ino);
         if self.is_inherited && self.ttls.expiry(ino).is_some() {
             return self.evicted_directories.push(ino);
         }
@@ -582,6 +624,7 @@ impl KernelCache {
         self.invalidations.discard_recalls();
         self.names.on_session_lost(now);
         self.acls.on_all_leases_lost();
+        self.permissions.on_all_leases_lost();
         self.write_back_recalls.clear();
         self.files.on_all_leases_lost(now);
         self.listings.invalidate_all().for_each(|ino| self.invalidations.drop_pages(ino));
@@ -624,6 +667,7 @@ impl KernelCache {
     /// When to call [`KernelCache::on_deadline`].
     pub fn next_deadline(&self) -> Time {
         let waits = self.held.next_deadline().min(self.drains.next_deadline());
+        let waits = waits.min(self.permissions.next_deadline());
         let recalls = self.invalidations.next_deadline().min(self.names.next_deadline());
         recalls.min(self.files.next_deadline()).min(waits).min(self.detours.next_deadline())
     }
@@ -647,6 +691,7 @@ impl KernelCache {
         self.invalidations.check_invariants();
         self.names.check_invariants();
         self.files.check_invariants();
+        self.permissions.check_invariants();
     }
 
     fn countdown(&self, now: Time) -> Countdown {
@@ -661,6 +706,7 @@ impl KernelCache {
             || self.names.next_deadline() <= now
             || self.files.has_work()
             || self.notifications.has_work()
+            || self.permissions.has_work()
         {
             self.advance_parts(now);
         }
@@ -692,7 +738,7 @@ impl KernelCache {
                     self.files.on_drained(drain.ino, drain.began);
                 }
                 self.outputs.push_back(CacheOutput::RecallDone { id });
-            } else {
+            } else if !self.advance_permissions(now) {
                 return;
             }
         }
@@ -725,6 +771,9 @@ impl KernelCache {
     fn notify(&mut self, now: Time, id: u64, notification: Notification) {
         tracing::debug!(id, ?notification, "notifying the kernel");
         self.files.on_notification(id, &notification);
+        if let Notification::Visit(ino, Visit::Size) = notification {
+            self.permissions.on_visit(id, ino);
+        }
         if !self.detours.admit(now, id, &notification, &self.files, &mut self.notifications) {
             return;
         }
@@ -745,7 +794,10 @@ impl KernelCache {
                 (false, Visit::Lock) => {
                     self.notify(now, id, Notification::wait_for_inode_lock(ino))
                 }
-                (false, _) => self.files.on_notified(id),
+                (false, _) => {
+                    self.files.on_notified(id);
+                    self.permissions.on_notified(now, id, |ino| self.files.is_open(ino));
+                }
             },
             Notification::Expire { parent, names } => {
                 self.tasks.push_back((id, KernelTask::Expire { parent, names }))

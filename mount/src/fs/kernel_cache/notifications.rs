@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use dfs_proto::types::{InodeId, Name};
+use dfs_proto::types::{Attributes, InodeId, Name};
 
 use super::span::Span;
 use crate::fs::requests::KernelInvalidation;
@@ -23,7 +23,7 @@ pub struct SizeExtension {
 /// [`Request::LookupNumber`](crate::fs::requests::Request::LookupNumber).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visit {
-    /// Applies the reply to that lookup, and reports the kernel's size.
+    /// Applies the reply to that lookup, and reports what the kernel then has.
     Size,
     /// Waits for the current holder of the inode lock.
     Lock,
@@ -31,6 +31,39 @@ pub enum Visit {
     Flush,
     /// Starts writing back all dirty pages of the mount in large requests. Needs no lookup.
     WriteBack,
+}
+
+/// What a permission check reads from the inode. The ACL is fetched separately; see `acls`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Permissions {
+    pub mode: u16,
+    pub uid: u32,
+    pub gid: u32,
+}
+
+impl Permissions {
+    /// Stands for an ID that the mount's user namespace cannot show.
+    pub(crate) const UNMAPPED: u32 = u32::MAX;
+
+    pub fn of(&Attributes { mode, uid, gid, .. }: &Attributes) -> Self {
+        Permissions { mode, uid, gid }
+    }
+
+    pub(super) fn shows(self, sent: Permissions) -> bool {
+        let shows = |id, sent| id == sent || id == Self::UNMAPPED;
+        self.mode == sent.mode && shows(self.uid, sent.uid) && shows(self.gid, sent.gid)
+    }
+}
+
+/// The result of a successful visit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visited {
+    /// The attributes in the kernel's cache.
+    Applied {
+        size: u64,
+        permissions: Permissions,
+    },
+    Flushed,
 }
 
 /// Work for a thread of the driver that the released [`KernelInvalidation`] cannot describe.
@@ -42,6 +75,14 @@ pub enum KernelTask {
     /// or is blocked.
     RemovalMarker(InodeId),
     Visit(InodeId, Visit),
+    /// Like [`Visit::Size`], for a directory. A process without the privilege to use file handles
+    /// needs its last known path from the root.
+    VisitDirectory {
+        ino: InodeId,
+        path: Option<Vec<Vec<u8>>>,
+    },
+    /// Completes once this thread is asleep, or after about a millisecond.
+    AwaitSleep(u32),
     /// Makes the kernel revalidate these dentries before their next use. May block on the
     /// directory's lock.
     Expire {
@@ -105,10 +146,14 @@ impl Notifications {
         id & ID_BIT != 0
     }
 
+    pub fn new_id(&mut self) -> u64 {
+        self.count += 1;
+        ID_BIT | self.count
+    }
+
     /// Queues a notification and returns its ID.
     pub fn send(&mut self, notification: Notification) -> u64 {
-        self.count += 1;
-        let id = ID_BIT | self.count;
+        let id = self.new_id();
         self.unsent.push_back((id, notification));
         id
     }

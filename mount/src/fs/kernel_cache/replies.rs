@@ -84,7 +84,7 @@ impl KernelCache {
     /// The file that this request looks up for a visit.
     pub(crate) fn visited_file(&self, token: Token) -> Option<InodeId> {
         let &(_, InFlight::Visit(ino)) = self.requests.get(token)? else { return None };
-        self.files.is_visited(ino).then_some(ino)
+        (self.files.is_visited(ino) || self.permissions.is_own_request(token)).then_some(ino)
     }
 
     pub(crate) fn is_getattr(&self, token: u64) -> bool {
@@ -238,8 +238,8 @@ impl KernelCache {
         self.reply(now, token, reply, content, |_| u64::MAX, &Leases::NONE);
     }
 
-    /// Sends a reply with its cache policy. A write reply is held while the kernel may still cache
-    /// a cleared setuid or setgid bit.
+    /// Sends a reply, unless the kernel's permissions must be updated first. A write reply is also
+    /// held while the kernel may still cache a cleared setuid or setgid bit.
     fn reply(
         &mut self,
         now: Time,
@@ -258,6 +258,24 @@ impl KernelCache {
             }
             _ => {}
         }
+        if self.awaits_permissions(now, token, &mut reply, leases) {
+            let countdown = self.countdown(now);
+            return self.held.add(token, HeldReply { reply, content, waits: 1, countdown });
+        }
+        self.send(now, token, reply, content, lookups, leases);
+    }
+
+    /// Sends a reply with its cache policy.
+    pub(super) fn send(
+        &mut self,
+        now: Time,
+        token: Token,
+        mut reply: Reply,
+        content: ContentCache,
+        lookups: impl Fn(InodeId) -> u64,
+        leases: &Leases,
+    ) {
+        self.late_replies.on_reply(token);
         let mut policy = CachePolicy::default();
         if let Some((thread, mut request)) = self.requests.end(token) {
             self.detours.on_reply(token);
@@ -290,6 +308,11 @@ impl KernelCache {
         reply: &mut Reply,
         policy: &mut CachePolicy,
     ) {
+        if let Reply::Listing(listing @ Listing { plus: true, .. }) = reply {
+            policy.entries.resize(listing.entries.len() - listing.start, Duration::ZERO);
+            self.observe_listed_permissions(now, listing, &policy.entries);
+        }
+
         // Returns the links to add.
         let mut restrict = |found: &Attributes, ttl: &mut Duration| {
             let is_unlinking =
@@ -301,12 +324,14 @@ impl KernelCache {
             {
                 *ttl = Duration::ZERO;
             }
+            if !ttl.is_zero() && !matches!(request, InFlight::List { .. }) {
+                self.late_replies.on_ttl(found.ino, thread);
+            }
             u32::from(is_unlinking && !matches!(request, InFlight::Attributes))
         };
         if let Some(found) = reply.attributes() {
             found.links += restrict(found, &mut policy.attributes);
         } else if let Reply::Listing(listing @ Listing { plus: true, .. }) = reply {
-            policy.entries.resize(listing.entries.len() - listing.start, Duration::ZERO);
             for (index, ttl) in (listing.start..).zip(&mut policy.entries) {
                 if let links @ 1.. = restrict(&listing.entries[index].attributes, ttl) {
                     Arc::make_mut(&mut listing.entries)[index].attributes.links += links;

@@ -155,6 +155,33 @@ pub(super) struct Deferred {
     pub ino: InodeId,
 }
 
+/// A permission check that the mount repeats; see `rechecks`.
+#[derive(Debug)]
+pub(crate) enum Check {
+    Open {
+        ino: InodeId,
+        mode: OpenMode,
+    },
+    /// Follows if the mode alone does not allow the open.
+    Acl {
+        file: Attributes,
+        mode: OpenMode,
+    },
+    Removal {
+        parent: InodeId,
+        name: Name,
+    },
+}
+
+/// A request that waits for its checks, the last of which is in progress.
+#[derive(Debug)]
+pub(super) struct Recheck {
+    pub token: Token,
+    pub context: Context,
+    pub request: Request,
+    pub checks: Vec<Check>,
+}
+
 /// How to handle the result of a call.
 #[derive(Debug)]
 pub(super) enum Continuation {
@@ -268,6 +295,7 @@ pub(super) enum Continuation {
         uncharged: Box<Op>,
     },
     Inspect(Box<Deferred>),
+    Recheck(Box<Recheck>),
     LookUpSnapdir(SnapdirLookup),
     /// Continue the ownership check for a snapshot promotion: look up the snapshot, then fetch its
     /// subtree totals, which show whether one user owns all of it.
@@ -346,6 +374,7 @@ impl Continuation {
             ClearSetgid { then } => then.0.token(),
             Subtree(call) => Some(call.token),
             Inspect(deferred) | TraceBeforeChange(deferred) => Some(deferred.token),
+            Recheck(recheck) => Some(recheck.token),
             LookUpSnapdir(lookup) => Some(lookup.token),
             PromoteSnapshot(promotion) => Some(promotion.token),
             Background | Unlock => None,

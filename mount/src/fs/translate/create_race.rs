@@ -24,11 +24,11 @@ use crate::fs::requests::{Context, OpenMode, Request};
 /// thread is evicted.
 const RETRIES_MAX: usize = 256;
 
-const STICKY: u16 = 0o1000;
+pub(super) const STICKY: u16 = 0o1000;
 const WRITABLE_BY_OTHERS: u16 = 0o022;
 
-/// Callback that checks whether the caller may open a file. Used only after a create race; the
-/// kernel checks all other opens.
+/// Callback that checks whether the caller may open a file. Used only after a create race, and
+/// for `rechecks`; the kernel checks all other opens.
 #[derive(Clone, Copy, Debug)]
 pub struct MayOpen(pub fn(&Context, &Attributes, OpenMode) -> bool);
 

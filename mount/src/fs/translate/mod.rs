@@ -23,6 +23,7 @@ mod quotas;
 mod ranges;
 mod read_only;
 mod readable;
+pub(crate) mod rechecks;
 mod rename_guard;
 mod replies;
 mod set_id;
@@ -84,6 +85,13 @@ pub struct Options {
     pub may_open: MayOpen,
     pub has_privilege: HasPrivilege,
     pub uses_mapping: UsesMapping,
+}
+
+/// A request of the kinds that Linux sends for each directory on a path.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PathQuery {
+    Lookup(Token),
+    Attributes { thread: u32 },
 }
 
 /// The fields of [`Request::Write`].
@@ -274,6 +282,7 @@ impl Translator {
                 Err(Status::NotPermitted) => calls.op(token, ReplyKind::Snapshot, *uncharged),
                 result => self.send_result(token, ReplyKind::Snapshot, result),
             },
+            Continuation::Recheck(recheck) => self.on_rechecked(*recheck, result),
             Continuation::Inspect(deferred) => self.on_inspected(*deferred, result),
             Continuation::LookUpSnapdir(lookup) => {
                 if let Some(found) = snapshots::on_step(&self.snapshots, calls, lookup, result) {
@@ -423,22 +432,23 @@ impl Translator {
         }
     }
 
-    /// Whether this call's result goes straight to a GETATTR or LOOKUP, which Linux sends for each
-    /// directory on a path.
-    pub(crate) fn may_be_path_walk(&self, id: u64) -> bool {
-        matches!(
-            self.calls.continuation(CallId(id)),
-            Some(
-                Continuation::Attributes { .. }
-                    | Continuation::EntryOpReply { kind: ReplyKind::Lookup, .. }
-            )
-        )
+    /// The GETATTR or LOOKUP to which this call's result goes straight.
+    pub(crate) fn path_query(&self, id: u64) -> Option<PathQuery> {
+        match *self.calls.continuation(CallId(id))? {
+            Continuation::Attributes { thread, .. } => Some(PathQuery::Attributes { thread }),
+            Continuation::EntryOpReply { token, kind: ReplyKind::Lookup, .. } => {
+                Some(PathQuery::Lookup(token))
+            }
+            _ => None,
+        }
     }
 
     /// The request that this call answers with an entry, without resolving a name.
     pub(crate) fn entry_request(&self, id: u64) -> Option<Token> {
         match self.calls.continuation(CallId(id))? {
-            Continuation::Reply { token, kind: ReplyKind::Entry } => Some(*token),
+            Continuation::Reply { token, kind: ReplyKind::Entry | ReplyKind::LookupByNumber } => {
+                Some(*token)
+            }
             _ => None,
         }
     }

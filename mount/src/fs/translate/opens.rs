@@ -33,7 +33,7 @@ pub(super) struct Opens {
     pub unseen: BTreeSet<InodeId>,
     /// For create races; see `create_race`.
     stale_retries: StaleRetries,
-    may_open: MayOpen,
+    pub may_open: MayOpen,
 }
 
 impl Opens {

@@ -120,6 +120,27 @@ impl Harness {
 }
 
 #[test]
+fn unverified_open_follows_the_current_mode() {
+    let (read, execute) = (OpenMode::from_flags(libc::O_RDONLY), OpenMode::from_flags(0x20));
+    for (bits, mode, is_allowed) in
+        [(0o644, read, true), (0o711, read, false), (0o711, execute, true), (0o644, execute, false)]
+    {
+        let mut harness = Harness::new();
+        let (request, check) =
+            (Request::Open { ino: INO, mode }, calls::Check::Open { ino: INO, mode });
+        harness.translator.start_after_checks(Token(1), USER, request, vec![check]);
+        let (id, _) = harness.expect_call();
+        let file = Attributes { mode: bits, uid: USER.uid + 1, ..test_attributes() };
+        harness.complete_query(id, QueryReply::Attributes(file));
+
+        match is_allowed {
+            true => assert!(matches!(harness.expect_call().1, Call::Open { ino: INO, .. })),
+            false => assert_eq!(harness.expect_reply(), (1, Reply::Error(Status::AccessDenied))),
+        }
+    }
+}
+
+#[test]
 fn names_are_checked_before_anything_is_sent() {
     let mut harness = Harness::new();
     let token = harness.submit(Request::Lookup { parent: ROOT, name: vec![b'a'; 256] });

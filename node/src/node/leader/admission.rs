@@ -35,7 +35,7 @@ use super::cluster::absences::Absences;
 use super::coherence::admission_queue::{BlockedRead, PendingOp};
 use super::coherence::caching::{Caching, table_max};
 use super::coherence::lock_set;
-use super::coherence::open_paths::{self, OpenPaths};
+use super::coherence::open_paths::OpenPaths;
 use super::coherence::recalls::{OpId, Waiter, claim_recall};
 use super::coherence::subtrees::{LogState, SubtreeAction, SubtreeOp, recalls_from};
 use super::gc::orphans::is_any_open;
@@ -631,7 +631,8 @@ impl Admission {
                     && if_delegated == IfDelegated::Revoke
                     && self.open_paths(io, namespace, session).leads_through(found.ino)
                 {
-                    open_paths::hide_unknown(found, metadata.cluster_time(io));
+                    // No current attributes have this version, so no cache mistakes these for them.
+                    found.version = 0;
                 }
                 let grants =
                     self.caching.grant_for_query(io, namespace, link, session, &query, &mut answer);

@@ -219,8 +219,8 @@ impl Leader {
         let Admission { caching, open_files, .. } = &mut self.admission;
         let victims = self.evictions.take_due(io, &metadata.namespace, &caching.leases, open_files);
         clients::sessions::expire(io, metadata, caching, &victims);
-        let Admission { caching, locks, .. } = &mut self.admission;
-        locks.advance(io, metadata, &mut caching.leases);
+        let Admission { locks, .. } = &mut self.admission;
+        locks.advance(io, metadata);
         self.admission.quotas_awaiting_retry.retain(|_, until| io.now < *until);
         // The limit depends on the memory of the voters, which may have changed.
         self.admission.open_files.max = table_max(&metadata.namespace);

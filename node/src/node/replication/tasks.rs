@@ -129,6 +129,14 @@ impl LeaderTasks {
         true
     }
 
+    /// The sessions that are about to lose something, and the first inode of each revocation.
+    pub fn revocations(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
+        self.proposed.keys().filter_map(|task| match *task {
+            LeaderTask::Revoke(session, ino) => Some((session, ino)),
+            _ => None,
+        })
+    }
+
     /// Called when the task's command was applied.
     pub fn complete(&mut self, task: LeaderTask) {
         self.proposed.remove(&task);

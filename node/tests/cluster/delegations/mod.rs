@@ -172,6 +172,26 @@ impl Leader {
         }
     }
 
+    /// Repeats a request that a silent session blocks, as a waiting client does. Returns `None` if
+    /// it has no other answer within `duration`.
+    fn keep_asking(
+        &mut self,
+        session: u64,
+        request: Request,
+        duration: Duration,
+    ) -> Option<Result<Response, Status>> {
+        let (end, mut id) = (self.now + duration, self.send(session, request.clone()));
+        while self.now < end {
+            self.advance_renewing(Duration::from_millis(250), &[session]);
+            match self.response(session, id) {
+                Some(Err(Status::SilentWriter)) => id = self.send(session, request.clone()),
+                None => {}
+                answer => return answer,
+            }
+        }
+        None
+    }
+
     /// Delivers a request without finishing the event loop iteration. Returns the request ID.
     fn deliver(&mut self, link: LinkId, request: Request) -> u64 {
         self.last_request += 1;
@@ -636,9 +656,8 @@ fn silent_writer_is_suspended_or_evicted_if_its_release_is_older() {
         leader.shorten_grace_periods();
         leader.connect_at(A, level);
         let [file, other] = ["x", "y"].map(|name| leader.create(A, name, true).ino);
-        let request = leader.send(B, Request::Query(Query::Attributes { ino: file }));
-        leader.advance_renewing(limits::SESSION_LEASE + Duration::from_secs(1), &[B]);
-        assert!(leader.response(B, request).is_some());
+        let request = Request::Query(Query::Attributes { ino: file });
+        assert!(leader.keep_asking(B, request, 2 * limits::SESSION_LEASE).is_some());
         let writers = [file, other].map(|ino| leader.node.namespace().writer(ino));
         assert_eq!(writers, [None, Some(SessionId(A))]);
         leader.query(B, Query::Sync(SyncStage::Begin)).expect("a sync skips the session");
@@ -708,6 +727,7 @@ fn flush_reports_extend_deadline_up_to_limit() {
         let end = leader.now + duration;
         while leader.now < end && leader.renew_committing(A, term, vec![number]).is_ok() {
             _ = leader.renew(B);
+            leader.send(B, Request::Query(Query::Attributes { ino: file.ino }));
             leader.advance(Duration::from_millis(500));
         }
     };

@@ -282,9 +282,8 @@ fn sync_does_not_evict_unresponsive_writer() {
     assert!(leader.renew(A).is_ok());
     assert_eq!(leader.node.namespace().writer(file.ino), Some(SessionId(A)));
     // Unlike a sync, a getattr on the file does evict the unresponsive writer.
-    let getattr = leader.send(B, Request::Query(Query::Attributes { ino: file.ino }));
-    leader.advance_renewing(limits::SESSION_LEASE + Duration::from_secs(1), &[B]);
-    assert!(matches!(leader.response(B, getattr), Some(Ok(_))));
+    let getattr = Request::Query(Query::Attributes { ino: file.ino });
+    assert!(matches!(leader.keep_asking(B, getattr, 2 * limits::SESSION_LEASE), Some(Ok(_))));
 }
 
 /// A session that cannot renew its lease loses its cache, and eventually its dirty data.
@@ -461,8 +460,8 @@ fn late_end_of_an_abandoned_connection_is_no_exit() {
         leader.feed(LinkEvent::Received { link: old, frame });
         leader.feed(LinkEvent::Down { link: old, reason: Status::Disconnected, wrong_node: None });
 
-        leader.send_op(B, chmod(ino, 0o600));
-        leader.advance_renewing(2 * limits::SESSION_LEASE, &[B]);
+        let change = leader.request(B, chmod(ino, 0o600));
+        leader.keep_asking(B, change, 2 * limits::SESSION_LEASE);
         assert_eq!(leader.node.namespace().writer(ino).is_none(), has_exited);
     }
 }
@@ -490,8 +489,8 @@ fn late_request_does_not_hide_an_exit() {
             let reason = Status::Disconnected;
             leader.feed(LinkEvent::Down { link: old, reason, wrong_node: None });
 
-            leader.send_op(B, chmod(ino, 0o600));
-            leader.advance_renewing(2 * limits::SESSION_LEASE, &[B]);
+            let change = leader.request(B, chmod(ino, 0o600));
+            leader.keep_asking(B, change, 2 * limits::SESSION_LEASE);
             assert!(leader.node.namespace().writer(ino).is_none(), "{request:?} after {leases}");
         }
     }

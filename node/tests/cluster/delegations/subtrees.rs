@@ -201,9 +201,8 @@ fn removal_suspends_unresponsive_writer() {
     leader.shorten_grace_periods();
     leader.create_at(B, directory, "b");
     let inodes = leader.node.namespace().usage().inodes;
-    let removal = leader.send_op(A, remove_tree("d"));
-    leader.advance_renewing(2 * limits::SESSION_LEASE, &[A]);
-    let answer = leader.response(A, removal);
+    let removal = leader.request(A, remove_tree("d"));
+    let answer = leader.keep_asking(A, removal, 2 * limits::SESSION_LEASE);
     assert!(matches!(answer, Some(Ok(Response::Relinked(Needs((OpReply::Done, ..)))))));
     assert_eq!(leader.renew(B), Err(Status::RightLost));
     leader.advance_renewing(Duration::from_secs(5), &[A]);

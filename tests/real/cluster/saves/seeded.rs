@@ -98,7 +98,7 @@ fn savers_bring_everything_back() {
             }
             fleet.dfs("sync").ok();
             await_link_counts(writer.path());
-            let expected = describe_beside_saver(&fleet, &writer);
+            let expected = describe_all(writer.path());
             drop(writer);
             save_again(&fleet);
             let behavior = describe_behavior(mount(&fleet, "").path());
@@ -108,7 +108,7 @@ fn savers_bring_everything_back() {
             fleet.boot(&ALL);
             fleet.await_status("the restore", |status| status["saver"]["restoring"] == false);
             let restored = mount(&fleet, "");
-            assert_same(&expected, &describe_beside_saver(&fleet, &restored));
+            assert_same(&expected, &describe_all(restored.path()));
             assert_same(&behavior, &describe_behavior(restored.path()));
             drop(restored);
             fleet.dfs("rm -rf /filler").ok();
@@ -203,19 +203,6 @@ fn mount(fleet: &Fleet, options: &str) -> Mount {
     let nodes = fleet.addresses.join(",");
     let words = fleet.words(&format!("--secret-file $/secret --nodes {nodes} {options}"));
     Mount::with(&Vec::from_iter(words.iter().map(String::as_str)))
-}
-
-/// Each save adds and removes `.snap` in the root. Frequent saves therefore make it a busy
-/// directory, whose mtime only the `dfs` command reports exactly.
-fn describe_beside_saver(fleet: &Fleet, mount: &Mount) -> Vec<String> {
-    let mut lines = describe_all(mount.path());
-    let root: serde_json::Value = serde_json::from_str(&fleet.dfs("--json stat /").text()).unwrap();
-
-    let ["/", mode, owner, _, rest] = Vec::from_iter(lines[0].splitn(5, ' '))[..] else {
-        panic!("the root does not come first: {}", lines[0]);
-    };
-    lines[0] = format!("/ {mode} {owner} {} {rest}", root["mtime"].as_str().unwrap());
-    lines
 }
 
 /// Makes a change that needs no space, and waits until it is saved.

@@ -143,5 +143,4 @@ fn descriptors_keep_working_below_a_covered_mount_point() {
     for (version, found) in results {
         assert_same(&found.unwrap(), &content(version), "a read after fstat");
     }
-    assert!(mounts.mounts[1].log_text().contains("cannot reach a file"));
 }

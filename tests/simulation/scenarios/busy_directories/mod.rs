@@ -1,19 +1,14 @@
 //! Threads on several mounts share two directories, which makes the leader grant search
-//! delegations. Under one, `stat` reports the present as the times, and a link count of 1. Each
-//! result is checked against the calls that had returned when it began:
+//! delegations. Each result is checked against the calls that had returned when it began:
 //!
 //! 1. Names are exact.
-//! 2. The owner, mode and ACL are exact.
+//! 2. The owner, mode and ACL are exact, as the kernel uses them for a permission check.
 //! 3. A time is never too old, and two `stat` calls of a thread differ if an entry changed between
 //!    them.
-//! 4. After a mount has opened the directory, its `stat` is exact until an entry changes.
-//! 5. So is that of all mounts after the times were set, or after three seconds without a change.
-//! 6. So is that of a mount that did not use the directory while it was written.
-//!
-//! Old mounts, mounts of an old cluster, relaxed mounts and libraries are never approximate.
+//! 4. A `stat` that no change overlaps has the cluster's times and link count.
 
 pub mod cluster;
-mod model;
+pub mod model;
 mod thread;
 
 use std::cell::RefCell;
@@ -28,12 +23,14 @@ use dfs_proto::wire::namespace::{NewKind, Query, QueryReply};
 
 use super::patience::stat;
 use crate::calls::{fork, name};
+use crate::kernel::Load;
+use crate::run::Run;
 use crate::run::coverage::Coverage;
 use crate::with_seeds;
 use crate::world::network::Pid;
 use crate::world::{MILLISECOND, SECOND};
 use cluster::{Cluster, OLD_LEVEL};
-use model::{INNER, Model, OUTER, Promise, QUIET_TIME, Seen, Stat};
+use model::{INNER, Model, OUTER, QUIET_TIME, Seen, Stat};
 use thread::{Action, Thread};
 
 /// The clients below this index are the mounts that write.
@@ -130,11 +127,7 @@ impl Scene {
             parent = found.ino;
             found
         });
-        let mut model = Model::new([outer, inner], run.world.now);
-        let is_new = |client: &usize| {
-            !run.world.older_clients.contains_key(&run.plan.client_host(*client)) && !is_old
-        };
-        model.searchers.extend((0..=LATECOMER).filter(is_new));
+        let model = Model::new([outer, inner], run.world.now);
         run.world.step_clocks_from(run.world.now);
         if is_upgraded {
             cluster.upgrade();
@@ -154,7 +147,6 @@ impl Scene {
             self.next_fault = self.cluster.now() + self.cluster.random.below(4 * SECOND);
             self.cluster.disturb(&self.mounts[..WRITERS]);
         }
-        self.model.borrow_mut().calm_at = self.cluster.calm_at;
         self.poll_library();
 
         self.model.borrow_mut().now = self.cluster.next_event_at();
@@ -219,14 +211,14 @@ impl Scene {
         self.join();
     }
 
-    /// A relaxed mount may report old attributes, but no approximate ones.
+    /// A relaxed mount may report old attributes, but no invented ones.
     fn watch_relaxed(&mut self) {
         let path = self.path.clone();
         self.cluster.spawn(self.relaxed, async move |kernel| {
             for _ in 0..4 {
                 let ino = kernel.walk(ROOT, &path).await.expect("a walk");
                 let links = kernel.getattr(ino).await.expect("a stat").links;
-                assert!(links >= 2, "a relaxed mount has approximate attributes");
+                assert!(links >= 2, "a relaxed mount has an invented link count");
                 kernel.sleep(Duration::from_millis(400)).await;
             }
         });
@@ -335,11 +327,6 @@ impl Scene {
                 self.wait_until_quiet();
             }
             Sequel::Latecomer => {
-                for directory in [OUTER, INNER] {
-                    let mut model = self.model.borrow_mut();
-                    let lull = model.entry_lull(directory);
-                    model.promise(LATECOMER, directory, Promise::Latecomer, lull);
-                }
                 self.perform([LATECOMER], &[Action::Stat, Action::LookupAll, Action::Stat]);
             }
             Sequel::One(action) => self.perform([client], &[action]),
@@ -384,10 +371,42 @@ fn busy_directories_keep_their_guarantees() {
     println!("{coverage}");
     // Fewer seeds may miss a case by chance.
     if seeds >= 8 {
-        assert!(coverage.percent("stats", "Approximate") > 10.0, "too few approximate results");
+        assert!(coverage.percent("stats between changes in a busy directory", true) > 5.0);
         assert!(coverage.percent("directories acquired while busy", true) > 0.0);
-        for case in ["Opened", "TimesSet", "Latecomer", "Quiet", "NoSearcher"] {
-            assert!(coverage.percent("stats", case) > 0.0, "no stat had to be exact for {case}");
-        }
     }
+}
+
+/// The reader keeps the subdirectory's name through the writes, but its kernel cannot cache that.
+#[test]
+fn kernel_caches_names_again_once_a_directory_is_quiet() {
+    with_seeds(12, |seed| {
+        let mut cluster = Cluster::new(seed, None, Level::OWN, 256 << 20);
+        let [reader, writer] = [0, 1].map(|client| cluster.start_mount(client));
+        let run = &mut cluster.run;
+        let project = run.create(writer, ROOT, "project", NewKind::Directory);
+        run.create(writer, project, "env", NewKind::Directory);
+        run.run_for(15 * SECOND);
+        let requests_for_walks = |run: &mut Run, count| {
+            run.world.mount(reader).set_load(Load::Light);
+            run.program(reader, async move |kernel| {
+                let before = kernel.requests();
+                for _ in 0..count {
+                    kernel.walk(ROOT, &[name("project"), name("env")]).await.expect("a walk");
+                }
+                kernel.requests() - before
+            })
+        };
+
+        requests_for_walks(run, 2);
+        for number in 0..30 {
+            run.create(writer, project, &number.to_string(), NewKind::File);
+        }
+        for _ in 0..20 {
+            run.run_for(SECOND);
+            requests_for_walks(run, 1);
+        }
+
+        let requests = requests_for_walks(run, 100);
+        assert!(requests < 10, "100 walks take {requests} requests");
+    });
 }

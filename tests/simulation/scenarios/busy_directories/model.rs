@@ -14,10 +14,8 @@ pub const OUTER: usize = 0;
 pub const INNER: usize = 1;
 pub const NAMES_PER_DIRECTORY: usize = 8;
 
-/// A directory is exact this long after its last change, and after the last fault.
+/// A directory is no longer busy this long after its last change, and after the last fault.
 pub const QUIET_TIME: u64 = 3 * SECOND;
-/// The same during faults. A mount that misses the recall keeps its delegation for one more lease.
-const QUIET_TIME_MAX: u64 = QUIET_TIME + dfs_proto::limits::SESSION_LEASE.as_nanos() as u64;
 /// Threads set mtimes below this second, which tells them from those of changes.
 const SET_TIMES_END: i64 = 1_000_000;
 
@@ -29,7 +27,7 @@ pub struct Register<T> {
 }
 
 impl<T: Copy> Register<T> {
-    fn new(value: T) -> Self {
+    pub fn new(value: T) -> Self {
         Register { values: vec![value], settled: 0 }
     }
 
@@ -46,12 +44,12 @@ impl<T: Copy> Register<T> {
         &self.values[settled..]
     }
 
-    fn begin(&mut self, value: T) {
+    pub fn begin(&mut self, value: T) {
         assert!(!self.is_changing());
         self.values.push(value);
     }
 
-    fn end(&mut self) {
+    pub fn end(&mut self) {
         self.settled += 1;
     }
 }
@@ -137,18 +135,6 @@ impl Volatile {
     fn of(&Attributes { mtime, ctime, links, .. }: &Attributes) -> Volatile {
         Volatile { mtime, ctime, links }
     }
-
-    fn is_approximate(&self) -> bool {
-        self.links == 1
-    }
-}
-
-/// A reason for which `stat` must be exact until an entry changes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Promise {
-    Opened,
-    TimesSet,
-    Latecomer,
 }
 
 pub struct Directory {
@@ -157,19 +143,16 @@ pub struct Directory {
     entry_changes: Changes,
     /// Includes the changes of attributes.
     all_changes: Changes,
-    changed_at: u64,
     /// The newest known time of a change of entries that has returned.
     newest_stamp: Timestamp,
     /// For each mtime that was set, how many changes of entries had begun when that call returned.
     set_times: BTreeMap<Timestamp, u64>,
-    /// The promises to each client, and the lull in which they were made.
-    promises: BTreeMap<(usize, Promise), u64>,
-    /// The last exact result that no change overlapped.
+    /// The last result that no change overlapped.
     last_exact: Option<(Lull, Volatile)>,
     /// The cluster's attributes, unless a mount may have newer ones.
     committed: Option<Volatile>,
-    /// When a `stat` was last approximate.
-    approximate_at: u64,
+    /// When a permission check was last answered from a search delegation.
+    pub searched_at: u64,
 }
 
 /// A change of entries in progress.
@@ -188,8 +171,6 @@ pub struct Stat {
     entry_changes: Changes,
     lull: Lull,
     newest_stamp: Timestamp,
-    promise: Option<Promise>,
-    is_quiet: bool,
 }
 
 /// A thread's previous `stat` of a directory.
@@ -203,12 +184,8 @@ pub struct Seen {
 #[derive(Default)]
 pub struct Model {
     pub now: u64,
-    /// When the last fault ends.
-    pub calm_at: u64,
     pub directories: Vec<Directory>,
     pub entries: Vec<Entry>,
-    /// The clients that may report approximate attributes.
-    pub searchers: BTreeSet<usize>,
     pub coverage: Coverage,
     known_inodes: BTreeSet<InodeId>,
     applied: u64,
@@ -225,13 +202,11 @@ impl Model {
                 permissions: Register::new(Permissions { owner, mode, acl_user: None }),
                 entry_changes: Changes::default(),
                 all_changes: Changes::default(),
-                changed_at: now,
                 newest_stamp: attributes.mtime,
                 set_times: BTreeMap::new(),
-                promises: BTreeMap::new(),
                 last_exact: None,
                 committed: None,
-                approximate_at: 0,
+                searched_at: 0,
             });
             model.entries.extend((0..NAMES_PER_DIRECTORY).map(|number| Entry {
                 directory,
@@ -271,7 +246,7 @@ impl Model {
             let may_buffer = |session: &_| dfs_node::internal::may_buffer(namespace, *session, ino);
             let is_committed = !sessions.iter().any(may_buffer);
             if !is_committed && directory.committed.is_some() {
-                let was_busy = self.now < directory.approximate_at + SECOND / 2;
+                let was_busy = self.now < directory.searched_at + SECOND / 2;
                 self.coverage.count("directories acquired while busy", was_busy);
             }
             directory.committed = is_committed.then(|| Volatile::of(&attributes));
@@ -337,7 +312,6 @@ impl Model {
         }
         for (directory, number) in change.numbers {
             self.directories[directory].all_changes.end(number);
-            self.directories[directory].changed_at = self.now;
         }
     }
 
@@ -351,20 +325,7 @@ impl Model {
         let directory = &mut self.directories[directory];
         directory.permissions.end();
         directory.all_changes.end(number);
-        directory.changed_at = self.now;
         directory.set_times.extend(mtime.map(|mtime| (mtime, directory.entry_changes.begun)));
-    }
-
-    pub fn entry_lull(&self, directory: usize) -> Lull {
-        self.directories[directory].entry_changes.lull()
-    }
-
-    /// Records a promise, which holds only if no entry has changed since `lull`.
-    pub fn promise(&mut self, client: usize, directory: usize, promise: Promise, lull: Lull) {
-        let directory = &mut self.directories[directory];
-        if directory.entry_changes.is_still(lull) {
-            directory.promises.insert((client, promise), directory.entry_changes.begun);
-        }
     }
 
     /// Rule 1. `settled` is from when the call began.
@@ -402,25 +363,17 @@ impl Model {
 
     pub fn begin_stat(&self, client: usize, index: usize) -> Stat {
         let directory = &self.directories[index];
-        let Directory { entry_changes, changed_at, .. } = *directory;
-        let is_valid = |(key, lull): &(&(usize, Promise), &u64)| {
-            key.0 == client && entry_changes.is_still(Some(**lull))
-        };
-        let quiet_at = (changed_at.max(self.calm_at) + QUIET_TIME).min(changed_at + QUIET_TIME_MAX);
-
         Stat {
             client,
             directory: index,
             permissions: directory.permissions.settled,
-            entry_changes,
+            entry_changes: directory.entry_changes,
             lull: directory.all_changes.lull(),
             newest_stamp: directory.newest_stamp,
-            promise: directory.promises.iter().rfind(is_valid).map(|(key, _)| key.1),
-            is_quiet: self.now >= quiet_at,
         }
     }
 
-    /// Rules 2 to 6.
+    /// Rules 2 to 4.
     pub fn end_stat(&mut self, stat: Stat, found: &Attributes, previous: Option<Seen>) -> Seen {
         let matches = |it: &Permissions| (it.owner, it.mode) == (found.uid, found.mode);
         self.check_permissions(stat.client, stat.directory, stat.permissions, matches);
@@ -455,34 +408,15 @@ impl Model {
         if is_repeated && begun < newest_ended {
             return Err(format!("a time is too old to show a change since {before:?}"));
         }
-        if found.is_approximate() && before.is_approximate() && found.mtime <= before.mtime {
-            return Err(format!("the present has not advanced since {before:?}"));
-        }
         Ok(())
     }
 
-    /// Rules 4 to 6. A result that does not look approximate must be exact.
+    /// Rule 4.
     fn check_exactness(&mut self, stat: &Stat, found: Volatile) -> Result<(), String> {
         let directory = &mut self.directories[stat.directory];
         let is_unchanged = directory.all_changes.is_still(stat.lull);
-        let has_same_entries = directory.entry_changes.is_still(stat.entry_changes.lull());
-        let reason = match stat.promise {
-            _ if !self.searchers.contains(&stat.client) => Some("NoSearcher".into()),
-            _ if stat.is_quiet && is_unchanged => Some("Quiet".into()),
-            Some(promise) if has_same_entries => Some(format!("{promise:?}")),
-            _ => None,
-        };
-
-        if found.is_approximate() {
-            self.coverage.count("stats", "Approximate");
-            directory.approximate_at = self.now;
-            return match reason {
-                Some(reason) => Err(format!("approximate despite {reason}")),
-                None if found.mtime != found.ctime => Err("two approximate times".into()),
-                None => Ok(()),
-            };
-        }
-        self.coverage.count("stats", reason.as_deref().unwrap_or("Exact"));
+        let is_busy = self.now < directory.searched_at + SECOND / 2;
+        self.coverage.count("stats between changes in a busy directory", is_unchanged && is_busy);
         if !is_unchanged {
             return Ok(());
         }
@@ -495,7 +429,7 @@ impl Model {
         let earlier = earlier.filter(|(lull, _)| *lull == stat.lull).map(|(_, it)| it);
         let expected = [Some(Volatile { links, ..found }), directory.committed, earlier];
         match expected.into_iter().flatten().find(|it| *it != found) {
-            Some(exact) => Err(format!("neither approximate nor {exact:?}")),
+            Some(exact) => Err(format!("inexact attributes, instead of {exact:?}")),
             None => Ok(()),
         }
     }

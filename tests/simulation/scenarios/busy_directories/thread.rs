@@ -12,7 +12,7 @@ use dfs_proto::wire::namespace::{
     NewKind, OpReply, QueryReply, RenameMode, SetAttributes, SetTime,
 };
 
-use super::model::{Model, NAMES_PER_DIRECTORY, OUTER, Permissions, Promise, Seen, Target};
+use super::model::{Model, NAMES_PER_DIRECTORY, OUTER, Permissions, Seen, Target};
 use crate::calls::{acl, create, minimal_acl};
 use crate::kernel::Kernel;
 
@@ -169,7 +169,6 @@ impl Thread {
     async fn list(&mut self, directory: usize) {
         let settled = |entry: usize| self.model(|model| model.entries[entry].target.settled);
         let before = Vec::from_iter(Self::entries(directory).map(|it| (it, settled(it))));
-        let lull = self.model(|model| model.entry_lull(directory));
         let listing = self.kernel.list(self.ino(directory)).await;
         let Ok(Reply::Query(QueryReply::Directory { entries, .. })) = listing else {
             panic!("a listing returned {listing:?}")
@@ -184,7 +183,6 @@ impl Thread {
                     model.check_name(self.client, entry, settled, found);
                 }
             }
-            model.promise(self.client, directory, Promise::Opened, lull);
         });
     }
 
@@ -197,10 +195,8 @@ impl Thread {
 
     async fn open(&mut self, directory: usize) {
         let ino = self.ino(directory);
-        let lull = self.model(|model| model.entry_lull(directory));
         self.kernel.permissions(ino).await.expect("a permission check");
         let descriptor = self.kernel.open_directory(ino).await.expect("an open");
-        self.model(|model| model.promise(self.client, directory, Promise::Opened, lull));
 
         if self.random.chance(2, 3) {
             self.stat(directory).await;
@@ -212,7 +208,11 @@ impl Thread {
     async fn access(&mut self, directory: usize) {
         let (client, ino) = (self.client, self.ino(directory));
         let settled = self.model(|model| model.directories[directory].permissions.settled);
+        let path_calls = self.kernel.path_calls();
         let Attributes { uid, mode, .. } = self.kernel.permissions(ino).await.expect("a check");
+        if self.kernel.path_calls() > path_calls {
+            self.model(|model| model.directories[directory].searched_at = model.now);
+        }
         let found = self.kernel.effective_acl(ino).await.expect("an ACL");
 
         let has_mode = |it: &Permissions| (it.owner, it.mode) == (uid, mode);
@@ -248,18 +248,12 @@ impl Thread {
             _ => (new.acl_user, new_acl) = (Some(user), Some(acl(new.mode, user))),
         }
 
-        let lull = self.model(|model| model.entry_lull(directory));
         let number = self.model(|model| model.begin_update(directory, new));
         match new_acl {
             Some(value) => self.kernel.set_acl(ino, value).await.expect("a new ACL"),
             None => _ = self.kernel.setattr(ino, set).await.expect("new attributes"),
         }
-        self.model(|model| {
-            model.end_update(directory, number, mtime);
-            for client in model.searchers.clone().into_iter().filter(|_| mtime.is_some()) {
-                model.promise(client, directory, Promise::TimesSet, lull);
-            }
-        });
+        self.model(|model| model.end_update(directory, number, mtime));
     }
 
     /// Picks an entry that no other thread is changing.

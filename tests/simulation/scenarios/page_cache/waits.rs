@@ -10,7 +10,7 @@ use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
-use dfs_proto::wire::namespace::{LockWait, NewKind, Query, SetAttributes, SetLock, WriteAt};
+use dfs_proto::wire::namespace::{LockWait, NewKind, SetAttributes, SetLock, WriteAt};
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::bystanders::{CACHING_SEED, append};
@@ -257,7 +257,11 @@ fn a_mount_keeps_its_locks_while_a_write_is_stalled_in_its_kernel() {
         assert_eq!(run.namespace().writer(ino), session);
 
         let began = run.world.now;
-        run.send(other, Call::Query(Query::Attributes { ino }));
+        // The first call can time out, and only one that is waiting causes a revocation.
+        Job::start(&mut run, other, async |kernel| match open(&kernel, "array", O_RDONLY).await {
+            Err(_) => open(&kernel, "array", O_RDONLY).await,
+            opened => opened,
+        });
         run_job(&mut run, other, async |kernel| {
             locked(&kernel, open(&kernel, "lock", O_RDONLY).await?, async { Ok(()) }).await
         });

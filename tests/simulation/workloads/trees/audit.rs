@@ -46,7 +46,7 @@ impl Observed {
     }
 
     /// Reads everything below a directory. It lists a directory before it reads its attributes,
-    /// because those are approximate while its holder is silent.
+    /// because those may be outdated while its holder is silent.
     fn walk(&mut self, ino: InodeId, call: &mut impl FnMut(Call) -> Result<Reply, Status>) {
         let query = Query::ReadDirectory { ino, after: Cookie(0), limit: 500 };
         let actual = call(Call::Query(query));

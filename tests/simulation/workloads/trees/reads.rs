@@ -95,7 +95,7 @@ impl TreeRead {
             _ => None,
         };
         let mut seen = match self {
-            _ if found.is_some_and(is_approximate) => return Vec::new(),
+            _ if found.is_some_and(may_be_outdated) => return Vec::new(),
             Self::Name { .. } if found.is_some_and(|it| it.kind == FileKind::Directory) => vec![],
             Self::Xattr { ino, name } if *name == ACCESS_ACL && is_directory(*ino) => vec![],
             Self::Name { parent, .. } => vec![*parent],
@@ -212,12 +212,12 @@ fn check_listing(
 
 /// Whether these are the attributes of a directory whose holder is silent. `scenarios::open_paths`
 /// checks their times, and when they may appear.
-fn is_approximate(actual: &Attributes) -> bool {
-    actual.kind == FileKind::Directory && (actual.links, actual.version) == (1, 0)
+fn may_be_outdated(actual: &Attributes) -> bool {
+    actual.kind == FileKind::Directory && actual.version == 0
 }
 
 fn check_stat(state: &State, actual: &Attributes) -> Result<(), String> {
-    match state.inodes.get(&actual.ino).filter(|inode| inode.links > 0 && is_approximate(actual)) {
+    match state.inodes.get(&actual.ino).filter(|inode| inode.links > 0 && may_be_outdated(actual)) {
         Some(inode) => {
             let mtime = inode.mtime.unwrap_or(actual.mtime);
             state.check(&Attributes { links: inode.links, mtime, ..*actual })

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::internal::IdMap;
-use dfs_proto::types::InodeId;
+use dfs_proto::types::{InodeId, ROOT};
 
 use crate::fs::kernel_cache::notifications::{Notification, Notifications};
 use crate::fs::requests::KernelInvalidation;
@@ -40,6 +40,23 @@ impl Aliases {
         }
         self.places.insert(ino, (parent, name.to_vec()));
         false
+    }
+
+    pub fn subdirectory(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+        self.directories.get(&(parent, name.to_vec())).copied()
+    }
+
+    /// The names that lead from the root to the directory.
+    pub fn path_of(&self, mut directory: InodeId) -> Option<Vec<Vec<u8>>> {
+        let mut path = Vec::new();
+        // Outdated places can form a cycle.
+        while directory != ROOT && path.len() < self.places.len() {
+            let (parent, name) = self.places.get(&directory)?;
+            path.push(name.clone());
+            directory = *parent;
+        }
+        path.reverse();
+        (directory == ROOT).then_some(path)
     }
 
     /// Drops the directory's dentry if it is not under `new_parent`. Returns the old parent while

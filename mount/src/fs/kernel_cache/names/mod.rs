@@ -48,6 +48,8 @@ pub(crate) use unleased::{DentryId, Unleased};
 /// How long a thread is given to apply a reply, where no lock and no later request shows that it
 /// has. This covers a default period of CPU throttling.
 pub(super) const UNLOCKED_REPLY_WAIT: Duration = Duration::from_millis(100);
+/// A lookup or listing that takes this long may be waiting for a vanished machine.
+const SLOW_READER: Duration = Duration::from_millis(100);
 /// How long a reply waits for notifier threads that get no CPU.
 pub(crate) const REMOVAL_MARKER_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -62,9 +64,18 @@ pub(super) enum NameEvent {
 /// What a request in flight does to names.
 #[derive(Debug)]
 enum Effect {
-    Finds { directory: InodeId, arrived: Time, has_thread_id: bool },
+    /// A lookup or a listing, which may have the directory's lock shared.
+    Finds {
+        directory: InodeId,
+        arrived: Time,
+        has_thread_id: bool,
+    },
     Changes(InodeId),
-    Moves { from: Place, to: Place, mode: RenameMode },
+    Moves {
+        from: Place,
+        to: Place,
+        mode: RenameMode,
+    },
 }
 
 #[derive(Debug)]
@@ -114,14 +125,23 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    pub(super) fn on_request(&mut self, now: Time, token: Token, thread: u32, request: &Request) {
+    /// `listed` is the directory of the request's handle, if it has one.
+    pub(super) fn on_request(
+        &mut self,
+        now: Time,
+        token: Token,
+        thread: u32,
+        request: &Request,
+        listed: Option<InodeId>,
+    ) {
         if !request.may_be_background() {
             self.unleased.renewing.remove(&thread);
         }
+        let finds =
+            |directory| Effect::Finds { directory, arrived: now, has_thread_id: thread != 0 };
         let effect = match request {
-            &Request::Lookup { parent, .. } => {
-                Effect::Finds { directory: parent, arrived: now, has_thread_id: thread != 0 }
-            }
+            Request::Lookup { parent, .. } => finds(*parent),
+            Request::ReadDirectory { .. } if let Some(directory) = listed => finds(directory),
             Request::MakeNode { parent, .. }
             | Request::Create { parent, .. }
             | Request::Link { parent, .. }
@@ -157,6 +177,7 @@ impl Names {
         sent: &SentReply,
         leases: &Leases,
     ) {
+        let effect = self.requests.remove(&sent.token);
         let (parent, name) = match (request, sent.reply) {
             (InFlight::Name { parents: [parent, _], name, .. }, _)
             | (InFlight::Create { parent, name, .. }, _) => (*parent, name.take()),
@@ -170,7 +191,7 @@ impl Names {
             }
             _ => return,
         };
-        match (self.requests.remove(&sent.token), name) {
+        match (effect, name) {
             (Some(Effect::Finds { arrived, .. }), Some(name)) => {
                 self.on_found(now, arrived, parent, name, sent, leases)
             }
@@ -342,6 +363,16 @@ impl Names {
         self.sees_permission_checks && !self.is_retired
     }
 
+    /// The directory that the kernel has under this name.
+    pub(super) fn subdirectory(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+        self.aliases.subdirectory(parent, name)
+    }
+
+    /// See [`Aliases::path_of`].
+    pub(super) fn path_of(&self, directory: InodeId) -> Option<Vec<Vec<u8>>> {
+        self.aliases.path_of(directory)
+    }
+
     /// See [`Aliases::on_listed`].
     pub(super) fn on_listed(
         &mut self,
@@ -429,14 +460,18 @@ impl Names {
 
     pub(super) fn advance(&mut self, now: Time, notifications: &mut Notifications) {
         if !self.is_retired {
-            // Replies to threads without an ID wait for removals, which must not be put off.
-            let has_lookup = |parent, until| {
-                self.requests.values().any(|effect| {
-                    matches!(*effect, Effect::Finds { directory, arrived, has_thread_id: true }
-                        if directory == parent && arrived < until)
+            // Later requests cannot put a removal off for good, and neither can those of threads
+            // without an ID, whose replies wait for it. But one that takes long blocks it anyway.
+            let has_reader = |parent, due| {
+                self.requests.values().any(|effect| match *effect {
+                    Effect::Finds { directory, arrived, has_thread_id } if directory == parent => {
+                        let is_earlier = has_thread_id && arrived < due;
+                        is_earlier || now.since(arrived) >= SLOW_READER
+                    }
+                    _ => false,
                 })
             };
-            self.unleased.advance(now, notifications, has_lookup);
+            self.unleased.advance(now, notifications, has_reader);
         }
         self.stop_waiting(now);
     }

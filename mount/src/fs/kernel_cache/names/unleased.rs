@@ -18,7 +18,7 @@ use crate::fs::requests::KernelInvalidation;
 
 /// How often to check whether the thread of a renewal has sent another request.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How often to check whether the lookups that postpone a removal have ended.
+/// How often to check whether the requests that postpone a removal have ended.
 const LOOKUP_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -258,19 +258,19 @@ impl UnleasedDentries {
         self.schedule.first().map_or(Time::NEVER, |(at, _)| *at)
     }
 
-    /// Sends the removals that are due. `has_lookup` tells whether a lookup in the directory has
-    /// been in progress since before the given time.
+    /// Sends the removals that are due. `has_reader` tells whether a lookup or listing postpones
+    /// the removal that became due at the given time.
     pub(super) fn advance(
         &mut self,
         now: Time,
         notifications: &mut Notifications,
-        has_lookup: impl Fn(InodeId, Time) -> bool,
+        has_reader: impl Fn(InodeId, Time) -> bool,
     ) {
         while self.next_deadline() <= now
             && let Some((_, directory)) = self.schedule.pop_first()
         {
             self.due.remove(&directory);
-            self.advance_directory(now, directory, notifications, |at| has_lookup(directory, at));
+            self.advance_directory(now, directory, notifications, |at| has_reader(directory, at));
         }
     }
 
@@ -279,7 +279,7 @@ impl UnleasedDentries {
         now: Time,
         parent: InodeId,
         out: &mut Notifications,
-        has_lookup: impl Fn(Time) -> bool,
+        has_reader: impl Fn(Time) -> bool,
     ) {
         let (mut to_drop, mut to_expire, mut expired) = (Vec::new(), Vec::new(), Vec::new());
         let (mut next, mut lock_at) = (Time::NEVER, Time::NEVER);
@@ -310,7 +310,7 @@ impl UnleasedDentries {
         }
         if now < lock_at {
             next = next.min(lock_at);
-        } else if has_lookup(lock_at) {
+        } else if has_reader(lock_at) {
             // It may be waiting for a vanished machine, with the lock shared. Asking for the lock
             // now would block all further lookups in the directory.
             next = next.min(now + LOOKUP_CHECK_INTERVAL);

@@ -3,6 +3,7 @@
 
 mod names;
 mod pages;
+mod permissions;
 
 use dfs_proto::types::{ByteRange, Cookie, FileKind, Name, ROOT};
 use dfs_proto::wire::namespace::{DirectoryEntry, RenameMode, SetAttributes};

@@ -87,7 +87,8 @@ impl Harness {
     }
 
     fn visited(&mut self, id: u64, size: u64) {
-        self.kernel_cache.on_visited(id, INO, size);
+        let permissions = Permissions::of(&test_attributes());
+        self.kernel_cache.on_visited(self.now, id, INO, Visited::Applied { size, permissions });
         self.invalidated(id);
     }
 

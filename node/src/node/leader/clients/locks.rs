@@ -3,8 +3,9 @@
 //!
 //! A lock is granted by a log entry, and only in response to a request. When a lock may be free,
 //! the leader notifies the first waiters, which then retry. Clients also retry every second. A lost
-//! notice or a dead waiter therefore causes only a short delay, a dead waiter never gets a lock,
-//! and a new leader can start with empty queues. However, a failover may reorder the waiters.
+//! notice or a dead waiter therefore causes only a short delay, a dead waiter never gets a lock
+//! or has one revoked, and a new leader can start with empty queues. However, a failover may
+//! reorder the waiters.
 //!
 //! A new request queues behind earlier waiters for at most a second after its lock becomes free.
 //! After that second, readers may overtake a waiting writer, as they do immediately on a local file
@@ -47,9 +48,6 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(200);
 const WAITERS_MAX: usize = 1 << 14;
 /// Maximum number of waiters per inode. Each request is compared with all of them.
 const QUEUE_MAX: usize = 1 << 10;
-/// Number of waiters per inode that are checked for being blocked by an expired session. Later
-/// waiters usually wait for the same locks.
-const CHECKED_WAITERS: usize = 4;
 
 /// A blocked request that its client keeps retrying.
 #[derive(Clone, Debug)]
@@ -268,20 +266,15 @@ impl LockQueues {
         self.retain(ino, |waiter| !waiter.is(owner, range));
     }
 
-    /// Periodic work: drops waiters that stopped retrying, revokes expired locks that block
-    /// others, and releases the locks of ended sessions.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, leases: &mut Leases) {
+    /// Periodic work: drops waiters that stopped retrying, and releases the locks of ended
+    /// sessions.
+    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let now = io.now;
         self.recalled.retain(|_, at| now.since(*at) < limits::LOCK_WAITER_SILENCE);
         let inos: Vec<InodeId> = self.queues.keys().copied().collect();
         for ino in inos {
             self.retain(ino, |waiter| now.since(waiter.last_contact) < limits::LOCK_WAITER_SILENCE);
             self.changed.insert(ino);
-            for waiter in self.queues.get(&ino).into_iter().flatten().take(CHECKED_WAITERS) {
-                let Waiter { owner, range, mode, .. } = *waiter;
-                let wanted = Wanted { ino, owner, range, mode };
-                revoke_expired_locks(io, metadata, leases, wanted, LockWait::Always);
-            }
         }
         let is_blocked =
             |session| metadata.namespace.quarantine.blocks(WorkItem::DropLocks(session));

@@ -32,6 +32,7 @@ use super::holds::Holds;
 use super::lock_set::{EntryKey, LockSet};
 use super::recalls::{OpId, PendingRecall, Recalls, Waiter};
 use super::reclaims::PendingReclaims;
+use super::silent_holders::RETRY_GAP;
 use super::subtrees::SubtreeOps;
 use crate::namespace::Command;
 use crate::node::io::ReplyTo;
@@ -570,48 +571,51 @@ impl AdmissionQueue {
         sessions
     }
 
-    /// Removes the requests that have waited a while for this recall from a silent session. The
-    /// caller refuses them, and their clients retry. If they stayed queued for the whole grace
-    /// period, they would block requests that need nothing from that session, and their clients
-    /// would suspect the leader.
-    pub fn take_stalled_waiters(&mut self, now: Time, number: u64) -> Vec<ReplyTo> {
-        let waiters = self.recalls.get(number).map(|recall| recall.waiters.clone());
-        let is_due = |to: ReplyTo| now.since(to.received) >= limits::ATTEMPT_TIMEOUT / 2;
+    /// Removes the requests that arrived `until` then and wait for this recall from a silent
+    /// session. The caller refuses them, and the clients that still need an answer retry.
+    pub fn take_stalled_waiters(&mut self, now: Time, number: u64, until: Time) -> Vec<ReplyTo> {
+        let unanswered = |waiter: &Waiter| match waiter {
+            Waiter::Op(id) => {
+                self.ops.get(id).filter(|it| it.command.is_some()).map(|it| it.reply_to)
+            }
+            Waiter::Read(read) => self.blocked_reads.get(read).map(|it| it.reply_to),
+            Waiter::NonEvictingRead(_) | Waiter::NonEvictingOp(_) => None,
+        };
+        let is_stalled = |waiter: &Waiter| {
+            waiter.may_revoke() && unanswered(waiter).is_none_or(|to| to.received <= until)
+        };
+        let waiters = self.recalls.dismiss_waiters(now, number, is_stalled);
+        let stalled =
+            Vec::from_iter(waiters.into_iter().filter_map(|it| Some((it, unanswered(&it)?))));
 
-        let mut stalled = Vec::new();
-        for waiter in waiters.unwrap_or_default() {
-            match waiter {
-                Waiter::Op(id) => {
-                    let Some(op) = self.ops.get(&id) else { continue };
-                    if op.command.is_some() && is_due(op.reply_to) {
-                        stalled.push(op.reply_to);
-                        self.cancel(id);
-                    }
+        for (waiter, _) in &stalled {
+            match *waiter {
+                Waiter::Op(id) | Waiter::NonEvictingOp(id) => self.cancel(id),
+                Waiter::Read(read) | Waiter::NonEvictingRead(read) => {
+                    self.take_blocked_read(read);
                 }
-                Waiter::Read(read) => {
-                    if self.blocked_reads.get(&read).is_none_or(|read| is_due(read.reply_to)) {
-                        self.recalls.forget_read(number, read);
-                        stalled.extend(self.take_blocked_read(read).map(|read| read.reply_to));
-                    }
-                }
-                Waiter::NonEvictingRead(_) | Waiter::NonEvictingOp(_) => {}
             }
         }
-        stalled
+        stalled.into_iter().map(|(_, reply_to)| reply_to).collect()
     }
 
-    /// Called when the session's lease expires. A pending recall would now get the session evicted,
-    /// so this ends the recalls whose waiters must never cause an eviction. Of those waiters, forks
-    /// (copy-on-write directory copies) and `Find` queries proceed without the session's unflushed
-    /// changes. `Sync` queries are returned, and the caller must fail them.
-    pub fn end_non_evicting_recalls(&mut self, session: SessionId) -> Vec<BlockedRead> {
+    /// Called while the session's lease has expired. Ends the recalls that have no waiters that may
+    /// cause a revocation. Of the others, forks (copy-on-write directory copies) and `Find` queries
+    /// proceed without the session's unflushed changes. `Sync` queries are returned, and the caller
+    /// must fail them.
+    pub fn end_non_evicting_recalls(
+        &mut self,
+        now: Time,
+        session: SessionId,
+        is_in_contact: bool,
+    ) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
             let Some(recall) = self.recalls.get(number) else { continue };
-            // Keep a recall whose waiters have all given up, so that it still leads to eviction.
-            // Their clients may retry, and if the recall ended each time, the session could block
-            // the file forever.
-            if recall.waiters.is_empty() && !recall.has_no_deadline {
+            // A session whose renewals get through could block the file forever, if each request
+            // started a new recall and timed out before it was overdue.
+            let is_kept = is_in_contact || now.since(recall.awaited_at) <= RETRY_GAP;
+            if recall.waiters.is_empty() && !recall.has_no_deadline && is_kept {
                 continue;
             }
             let queries = recall.waiters.iter().filter_map(|waiter| match waiter {

@@ -29,7 +29,7 @@ use super::reaping::Reaping;
 use super::recalls::{OpId, PendingRecall, Waiter, claim_recall};
 use super::reclaims::PendingReclaims;
 use super::releases::Releases;
-use super::silent_holders::{Need, grace_period};
+use super::silent_holders::{Need, RETRY_GAP, grace_period};
 use crate::namespace::{Command, Namespace, SUSPENSION_SINCE, Session, SessionState};
 use crate::node::config::InjectedBug;
 use crate::node::io::Io;
@@ -132,8 +132,7 @@ impl Caching {
             recalls.extend(covered_files.conflicts(by, lock_set, done, delegations, namespace));
         }
         let forgotten = match (io.sharing_bug, lock_set.acquires.is_empty()) {
-            (Some(SharingBug::SearchOutlivesChmod), true)
-            | (Some(SharingBug::SearchOutlivesAcquire), false) => Some(SEARCH_DELEGATION),
+            (Some(SharingBug::SearchOutlivesChmod), true) => Some(SEARCH_DELEGATION),
             _ => io.has_injected_bug(InjectedBug::DataHoldersForgotten).then_some(DATA_DELEGATION),
         };
         if let Some(forgotten) = forgotten {
@@ -363,11 +362,9 @@ impl Caching {
         let now = io.now;
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.contention.expire(now);
-        if io.sharing_bug != Some(SharingBug::SearchNeverEnds) {
-            // The times of these directories must be exact again.
-            for ino in self.busy.take_quiet(now) {
-                self.recall_search(now, ino, |_, _| true);
-            }
+        // A kernel caches nothing under a search delegation, so sessions should get others again.
+        for ino in self.busy.take_quiet(now) {
+            self.recall_search(now, ino, |_, _| true);
         }
         self.queue.holds.expire(now);
         self.covered_files.expire_pages(now);
@@ -425,8 +422,19 @@ impl Caching {
             .collect();
         for session in silent {
             self.void_delegations(&metadata.namespace, session);
+            // The callers of earlier requests may be gone, and a path walk no longer has to wait.
+            // But a session that only ignores a recall may be revived before they can repeat.
+            let is_in_contact = self.leases.is_in_contact(io.now, session);
+            let age = match is_in_contact {
+                true => RETRY_GAP,
+                false => self.leases.silence(io.now, session) - LEASE_EXPIRES_AFTER,
+            };
+            for number in self.queue.recalls.of_session(session) {
+                self.refuse_waiters(io, metadata, number, io.now - age);
+            }
+
             // Neither a `Sync` query nor a fork may cost the session its dirty data.
-            for read in self.queue.end_non_evicting_recalls(session) {
+            for read in self.queue.end_non_evicting_recalls(io.now, session, is_in_contact) {
                 metadata.fail(io, read.reply_to, Status::SilentWriter);
             }
             if !self.leases.may_revoke(io, &metadata.namespace, session) {
@@ -441,9 +449,27 @@ impl Caching {
         }
     }
 
-    /// Revokes the write delegations in a recall, unless its waiters sit out the grace period.
+    /// Refuses the requests that arrived `until` then, and are blocked on the recall.
+    fn refuse_waiters(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        number: u64,
+        until: Time,
+    ) {
+        for reply_to in self.queue.take_stalled_waiters(io.now, number, until) {
+            metadata.fail(io, reply_to, Status::SilentWriter);
+        }
+    }
+
+    /// Revokes the write delegations in a recall if a request is blocked on them, unless it has to
+    /// sit out the grace period.
     fn revoke_or_wait(&mut self, io: &mut Io, metadata: &mut MetadataStore, number: u64) {
         let Some(recall) = self.queue.recalls.get(number) else { return };
+        let is_needed = recall.waiters.iter().any(|waiter| waiter.may_revoke());
+        if !is_needed && io.sharing_bug != Some(SharingBug::RevokedForNobody) {
+            return;
+        }
         let (namespace, holder) = (&metadata.namespace, recall.session);
 
         // A client that is in contact but ignores the recall gets no default grace period.
@@ -457,18 +483,20 @@ impl Caching {
         for waiter in self.queue.sessions_behind(&recall.waiters) {
             must_revoke |= self.leases.arbitrate(io, namespace, holder, waiter, Need::Inode);
         }
-        if !must_revoke {
-            for reply_to in self.queue.take_stalled_waiters(io.now, number) {
-                metadata.fail(io, reply_to, Status::SilentWriter);
-            }
-            return;
-        }
 
-        let inos = recall.items.iter().filter_map(|item| match item {
-            Recall::Inode { ino, .. } => Some(*ino),
-            Recall::Name { .. } => None,
-        });
-        let inos = inos.filter(|ino| namespace.may_buffer(holder, *ino)).collect();
+        let mut inos = Vec::from_iter(recall.awaited_inodes());
+        if io.sharing_bug == Some(SharingBug::RevokedForNobody) {
+            inos.extend(recall.items.iter().filter_map(|item| match item {
+                Recall::Inode { ino, .. } => Some(*ino),
+                Recall::Name { .. } => None,
+            }));
+        }
+        inos.retain(|ino| namespace.may_buffer(holder, *ino));
+        if !must_revoke || inos.is_empty() {
+            // If they stayed queued for the whole grace period, they would block requests that need
+            // nothing from that session, and their clients would suspect the leader.
+            return self.refuse_waiters(io, metadata, number, io.now - limits::ATTEMPT_TIMEOUT / 2);
+        }
         revoke(io, metadata, &mut self.leases, holder, inos);
     }
 
@@ -680,7 +708,7 @@ impl Caching {
     /// also grants the search delegation, even while its entries are being changed.
     ///
     /// The read delegation is still granted if no change is pending, although the next one must
-    /// recall it. Otherwise a session that arrives after the last change would see inexact times.
+    /// recall it. It answers `stat`, and the permission checks that a mount cannot tell from one.
     fn grant_with_attributes(
         &mut self,
         io: &Io,
@@ -701,10 +729,7 @@ impl Caching {
             return self.grant(namespace, session, ino, rights);
         }
 
-        let exact = match io.sharing_bug {
-            Some(SharingBug::NewcomersOnlySearch) => None,
-            _ => self.grant(namespace, session, ino, rights),
-        };
+        let exact = self.grant(namespace, session, ino, rights);
         let rights = exact.map_or(Delegation::NONE, |grant| grant.rights);
         Some(Grant { ino, rights: rights.with(SEARCH_DELEGATION) })
     }

@@ -391,7 +391,7 @@ pub fn directory_recalls(
 /// What a query needs to know of an inode.
 #[derive(Clone, Copy, Debug)]
 pub enum Needed {
-    /// Its owner, mode and extended attributes. The other attributes may be approximate.
+    /// Its owner, mode and extended attributes. The other attributes may be outdated.
     Permissions,
     /// That this inode is still the directory's entry.
     Child(InodeId),

@@ -3,11 +3,12 @@
 //! The holder may have buffered changes, but the leader knows
 //! [which ones it cannot have](dfs_proto::wire::internal::open_paths). No delegation on the
 //! directory is granted with these answers, so nothing remains of them when the holder returns.
+//! They have the last times and link count that reached the cluster.
 //!
 //! A responsive holder is recalled instead, because only it knows the directory's times.
 
 use dfs_proto::internal::SharingBug;
-use dfs_proto::types::{Attributes, InodeId, SessionId, Timestamp};
+use dfs_proto::types::{InodeId, SessionId};
 
 use super::leases::Leases;
 use super::lock_set::Needed;
@@ -33,7 +34,7 @@ impl OpenPaths<'_> {
     }
 
     /// Whether the directory has a silent holder, but its permissions are known. Only mounts need
-    /// them for a path, so commands and libraries never get approximate attributes.
+    /// them for a path, so commands and libraries wait for the current attributes.
     pub fn leads_through(&self, directory: InodeId) -> bool {
         self.has_silent_holder(directory)
             && self.namespace.session(self.session).is_some_and(|record| record.is_caching)
@@ -53,13 +54,4 @@ impl OpenPaths<'_> {
         let is_assumed = self.io.sharing_bug == Some(SharingBug::RemovalsOverlooked);
         self.namespace.is_directory(ino) && (!self.namespace.may_be_removed(ino) || is_assumed)
     }
-}
-
-/// Reports the times and the link count as under a search delegation, so that no program concludes
-/// from them that the directory is unchanged.
-pub fn hide_unknown(directory: &mut Attributes, now: Timestamp) {
-    (directory.mtime, directory.ctime) = (directory.mtime.max(now), directory.ctime.max(now));
-    directory.links = 1;
-    // No exact attributes have this version, so no cache can mistake these for them.
-    directory.version = 0;
 }

@@ -11,6 +11,9 @@
 //! same time for any recall. The waiting clients are told of commits and of such progress, and
 //! their calls time out only without either.
 //!
+//! A revocation needs a request that is blocked on the recall at that moment. A silent session
+//! keeps everything if its waiters have given up, or have been answered in another way.
+//!
 //! **Non-evicting waiters** never cause a revocation, or the eviction that replaces it at older
 //! protocol levels. `dfs sync` fails instead if a writing mount is partitioned or killed, because
 //! it cannot know that everything is replicated. After a mount is killed, `dfs sync` may fail with
@@ -64,6 +67,12 @@ pub enum Waiter {
     NonEvictingOp(OpId),
 }
 
+impl Waiter {
+    pub fn may_revoke(self) -> bool {
+        matches!(self, Waiter::Op(_) | Waiter::Read(_))
+    }
+}
+
 /// A recall that is not acknowledged yet.
 #[derive(Debug)]
 pub struct PendingRecall {
@@ -80,13 +89,23 @@ pub struct PendingRecall {
     /// Whether there is progress that the waiters do not know of, and when they may be told.
     has_progress: bool,
     report_at: Time,
+    /// When a request was last seen waiting for it.
+    pub awaited_at: Time,
     pub waiters: BTreeSet<Waiter>,
+    /// The last waiter that has asked for each inode, of those that may cause a revocation.
+    last_waiters: BTreeMap<InodeId, Waiter>,
     /// Whether only [`Waiter::NonEvictingOp`] waiters requested this recall, which then has no
     /// deadline.
     pub has_no_deadline: bool,
 }
 
 impl PendingRecall {
+    /// The inodes on which a request is known to be blocked. One that is not the last to have asked
+    /// must be refused, so that it asks again.
+    pub fn awaited_inodes(&self) -> impl Iterator<Item = InodeId> {
+        self.last_waiters.iter().filter(|(_, it)| self.waiters.contains(it)).map(|(ino, _)| *ino)
+    }
+
     /// The time since the recall was sent, or since a recalled file was last committed.
     pub fn stalled_for(&self, now: Time) -> Duration {
         now.since(self.committed_at)
@@ -169,6 +188,10 @@ impl Recalls {
         // Collect the items in sets, because an operation may name an inode several times.
         let mut new_items: BTreeMap<SessionId, BTreeSet<Recall>> = BTreeMap::new();
         let has_no_deadline = matches!(waiter, Waiter::NonEvictingOp(_));
+        let awaited = |item: &Recall| match *item {
+            Recall::Inode { ino, .. } if waiter.may_revoke() => Some((ino, waiter)),
+            _ => None,
+        };
         for (session, item) in items {
             let existing_number =
                 self.by_item.get(&(session, item.clone())).or_else(|| match item {
@@ -185,6 +208,8 @@ impl Recalls {
                         recall.has_no_deadline = false;
                         (recall.progress_at, recall.committed_at) = (now, now);
                     }
+                    recall.awaited_at = now;
+                    recall.last_waiters.extend(awaited(&item));
                     let is_new = recall.waiters.insert(waiter);
                     *self.awaited.entry(waiter).or_default() += usize::from(is_new);
                 }
@@ -209,7 +234,9 @@ impl Recalls {
                     send_at: now,
                     has_progress: false,
                     report_at: now + limits::ATTEMPT_TIMEOUT,
+                    awaited_at: now,
                     waiters: BTreeSet::from([waiter]),
+                    last_waiters: items.iter().filter_map(awaited).collect(),
                     has_no_deadline,
                 };
                 self.pending.insert(number, recall);
@@ -355,12 +382,17 @@ impl Recalls {
         waiters
     }
 
-    /// Removes a read from the recall's waiters. The recall stays pending.
-    pub fn forget_read(&mut self, number: u64, read: u64) {
-        let waiter = Waiter::Read(read);
-        if self.pending.get_mut(&number).is_some_and(|recall| recall.waiters.remove(&waiter)) {
-            self.end_waits(&BTreeSet::from([waiter]));
+    /// Like [`Self::take_waiters`], for waiters that are expected to come back.
+    pub fn dismiss_waiters(
+        &mut self,
+        now: Time,
+        number: u64,
+        matches: impl Fn(&Waiter) -> bool,
+    ) -> BTreeSet<Waiter> {
+        if let Some(recall) = self.pending.get_mut(&number).filter(|it| !it.waiters.is_empty()) {
+            recall.awaited_at = now;
         }
+        self.take_waiters(number, matches)
     }
 
     fn end_waits(&mut self, waiters: &BTreeSet<Waiter>) {
@@ -527,6 +559,19 @@ mod tests {
         recalls.finish(entry_recalls[0]);
         assert!(!recalls.is_recalled(HOLDER, FILE, Delegation::READ));
         assert!(!recalls.is_recalled(HOLDER, ROOT, Delegation::NAMES));
+    }
+
+    #[test]
+    fn only_the_inodes_of_remaining_waiters_are_awaited() {
+        let mut recalls = Recalls::default();
+        let both = [FILE, ROOT].map(|ino| (HOLDER, Recall::Inode { ino, keep: Delegation::NONE }));
+        let number = recalls.request(NOW, Waiter::Read(2), both.into())[0];
+        recalls.request(NOW, READER, recall(Delegation::READ));
+        let awaited = |it: &Recalls| Vec::from_iter(it.get(number).unwrap().awaited_inodes());
+        assert_eq!(awaited(&recalls), [ROOT, FILE]);
+
+        recalls.take_waiters(number, |waiter| *waiter != READER);
+        assert_eq!(awaited(&recalls), [FILE]);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::namespace::Namespace;
 use crate::node::io::Io;
 
 /// Waiting clients repeat their requests more often than this.
-const RETRY_GAP: Duration = limits::ATTEMPT_TIMEOUT.saturating_mul(3);
+pub const RETRY_GAP: Duration = limits::ATTEMPT_TIMEOUT.saturating_mul(3);
 
 /// Why a request cannot be answered while another session is silent.
 #[derive(Clone, Copy, Debug)]
