@@ -362,7 +362,8 @@ fn listing_a_growing_directory_takes_far_fewer_requests_than_it_has_files() {
         let requests = site.requests(1, |site| site.program(1, list_and_stat));
         println!("{requests} requests, {} files written", writer.steps());
         // These include acknowledgments and prefetches, for which the reader does not wait.
-        assert!(requests <= 250, "{requests} requests for over 1,000 files");
+        // The directory's permission check within a file's `stat` can also take one.
+        assert!(requests <= 400, "{requests} requests for over 1,000 files");
         site.cluster.run.run_for(200 * MILLISECOND);
     }
 }
