@@ -134,9 +134,12 @@ pub(super) fn run_for_parent() -> io::Result<()> {
         dfs_runtime::internal::init_syslog("warn", format, "dfs-mount", &point.to_string_lossy());
     let connection = Connection::receive(&parent, socket.as_ref())?;
     let mut exit = [PollFd::new(parent.as_fd(), PollFlags::POLLIN)];
-    while poll(&mut exit, UNMOUNT_CHECK_MILLIS) != Ok(1)
-        && !connection.is_closed_within(Duration::ZERO)
-    {}
+    let has_parent_died = loop {
+        let has_died = poll(&mut exit, UNMOUNT_CHECK_MILLIS) == Ok(1);
+        if has_died || connection.is_closed_within(Duration::ZERO) {
+            break has_died;
+        }
+    };
     if let Some(name) = std::env::args_os().nth(4)
         && let Ok(directory) = io::stdout().as_fd().try_clone_to_owned()
         && let Ok(file) = (LogLocation { directory, name }).open()
@@ -145,7 +148,13 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     }
     // A signal from before the crash, such as that of `killall dfs-guard`, is obsolete.
     signals.try_iter().for_each(drop);
-    let guard = Guard { connection, signals: &signals, wait: Duration::ZERO };
+    // A caller that the crash has failed may unmount before the token is free.
+    if has_parent_died {
+        log_death(&connection);
+    }
+
+    let guard =
+        Guard { connection, signals: &signals, wait: Duration::ZERO, has_logged: has_parent_died };
     if guard.run(EXIT_POLL_INTERVAL)? == Outcome::Abandoned {
         guard.connection.remove_socket();
     }
@@ -164,7 +173,7 @@ pub(super) fn run_service(socket: &Path, point: &Path, wait: Duration) -> io::Re
         };
         let _announcement = connection.announce_guard()?;
         tracing::info!(device = connection.header.device_number, "guarding the mount");
-        let guard = Guard { connection, signals: &signals, wait };
+        let guard = Guard { connection, signals: &signals, wait, has_logged: false };
         let mut outcome = Outcome::Succeeded;
         while outcome == Outcome::Succeeded {
             outcome = guard.run(POLL_INTERVAL)?;
@@ -186,11 +195,22 @@ fn listen() -> io::Result<Receiver<Signal>> {
     Ok(signals::listen()?.ending)
 }
 
+fn log_death(connection: &Connection) {
+    let ledger = connection.ledger_file().ok().and_then(|file| file.load().ok());
+    let is_unflushed = |record: &Record| matches!(record, Record::Unflushed(_));
+    tracing::warn!(
+        unflushed_inodes = ledger.unwrap_or_default().changes().filter(is_unflushed).count(),
+        "the mount process is gone; keeping its connection for `dfs-mount --replace`"
+    );
+}
+
 struct Guard<'a> {
     connection: Connection,
     signals: &'a Receiver<Signal>,
     /// How long requests wait for a successor.
     wait: Duration,
+    /// Whether the death of the mount process is in the log already.
+    has_logged: bool,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -230,11 +250,9 @@ impl Guard<'_> {
         node_ids::set_switches(self.connection.read_header().map_or(0, |header| header.switches));
         let mut file = self.connection.ledger_file()?;
         let mut ledger = file.load().unwrap_or_default();
-        let is_unflushed = |record: &Record| matches!(record, Record::Unflushed(_));
-        tracing::warn!(
-            unflushed_inodes = ledger.changes().filter(is_unflushed).count(),
-            "the mount process is gone; keeping its connection for `dfs-mount --replace`"
-        );
+        if !self.has_logged {
+            log_death(&self.connection);
+        }
         let mut wait = Timeout::new(self.wait);
         while !self.is_gone_within(Duration::ZERO) {
             if !self.signals.is_empty() {
