@@ -22,7 +22,7 @@ use crate::fs::kernel_cache::{SizeExtension, Visit, Visited};
 use crate::fs::requests::KernelInvalidation;
 use crate::fuse::descriptors;
 use crate::fuse::node_ids::node_id;
-use crate::fuse::own_mount::{Directory, OwnMount};
+use crate::fuse::own_mount::{Directory, FileHandle, OwnMount};
 use crate::fuse::queue_watch::QueueWatch;
 use crate::fuse::removal_watch::RemovalWatch;
 use crate::fuse::sender_watch::SenderWatch;
@@ -48,6 +48,7 @@ enum Notification {
     Extend { ino: InodeId, size: u64 },
     Expire { parent: InodeId, names: Vec<Name> },
     Apply { mount: Arc<OwnMount>, ino: InodeId, reports: Sender<VisitReport> },
+    ApplyByHandle { mount: Arc<OwnMount>, file: FileHandle, reports: Sender<VisitReport> },
     ApplyToDirectory { mount: Arc<OwnMount>, target: Directory, reports: Sender<VisitReport> },
     AwaitSleep(u32),
     AwaitLock { mount: Arc<OwnMount>, ino: InodeId },
@@ -172,9 +173,12 @@ fn notify(device: &std::fs::File, id: u64, notification: &Notification) -> io::R
         &Notification::Apply { ref mount, ino, ref reports } => {
             _ = reports.send(VisitReport { id, ino, visited: mount.apply_attributes(ino)? })
         }
+        &Notification::ApplyByHandle { ref mount, file, ref reports } => {
+            _ = reports.send(VisitReport { id, ino: file.ino, visited: mount.refresh_file(file)? })
+        }
         Notification::ApplyToDirectory { mount, target, reports } => {
             let visited = mount.refresh_directory(target)?;
-            _ = reports.send(VisitReport { id, ino: target.ino, visited })
+            _ = reports.send(VisitReport { id, ino: target.handle.ino, visited })
         }
         Notification::AwaitSleep(thread) => syscall_probe::await_sleep(*thread),
         Notification::AwaitLock { mount, ino } => {
@@ -304,11 +308,12 @@ impl Notifier {
     }
 
     /// Reports `id` after a visit. Requires `own_mount`.
-    pub(super) fn visit(&self, id: u64, ino: InodeId, visit: Visit) {
+    pub(super) fn visit(&self, id: u64, file: FileHandle, visit: Visit) {
         let Some(mount) = self.own_mount.clone() else { return };
-        let reports = self.reports.0.clone();
+        let (ino, reports) = (file.ino, self.reports.0.clone());
         let notification = match visit {
             Visit::Size => Notification::Apply { mount, ino, reports },
+            Visit::Permissions => Notification::ApplyByHandle { mount, file, reports },
             Visit::Flush => Notification::Flush { mount, ino, reports },
             Visit::WriteBack => Notification::WriteBack(mount),
             Visit::Lock => Notification::AwaitLock { mount, ino },

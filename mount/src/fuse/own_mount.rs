@@ -5,7 +5,8 @@
 //! This works for renamed and unlinked files, needs no privileges, and leaves no descriptor that
 //! would keep the mount busy.
 //!
-//! A directory is opened by its file handle instead, or else by its path.
+//! That lookup needs the root directory's lock, and would move a directory's only dentry. A file
+//! handle has neither problem, but needs a privilege. Without it, a directory is found by its path.
 //!
 //! Opening a file shows its name to `inotify`, so that visit uses a second name, which works only
 //! for this process and its user.
@@ -32,6 +33,7 @@ use crate::fuse::{convert, detached};
 
 /// What `stat` shows for an ID that is not mapped in the caller's user namespace.
 const OVERFLOW_ID: u32 = 65534;
+const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 #[derive(Debug)]
 pub(crate) struct OwnMount {
@@ -94,20 +96,27 @@ impl OwnMount {
         self.visit(&self.prefix, ino, cached).map(applied)
     }
 
+    /// Like [`Self::apply_attributes`], but tries the file handle first.
+    pub(super) fn refresh_file(&self, file: FileHandle) -> io::Result<Visited> {
+        match file.open(&self.point).map_err(io::Error::from).and_then(|it| self.verify(it, file)) {
+            Ok(opened) => refresh(opened),
+            Err(_) => self.apply_attributes(file.ino),
+        }
+    }
+
     /// Like [`Self::apply_attributes`], for a directory.
     pub(super) fn refresh_directory(&self, target: &Directory) -> io::Result<Visited> {
         self.at_root(|root| {
-            let directory = target.open_by_handle(root).or_else(|_| target.open_by_path(root))?;
-            let stat = |sync| statx(directory.as_fd(), c"", libc::AT_EMPTY_PATH | sync);
-            // The path may lead elsewhere by now, even to another file system.
-            let found = stat(libc::AT_STATX_DONT_SYNC)?;
-            if found.stx_ino != node_id(target.ino) || !self.contains(&found) {
-                return Err(Errno::ESTALE.into());
-            }
-
-            stat(libc::AT_STATX_FORCE_SYNC)?;
-            Ok(applied(stat(libc::AT_STATX_DONT_SYNC)?))
+            let opened = target.handle.open(root).or_else(|_| target.open_by_path(root))?;
+            refresh(self.verify(opened, target.handle)?)
         })
+    }
+
+    /// A path may lead elsewhere by now, even to another file system.
+    fn verify(&self, opened: OwnedFd, wanted: FileHandle) -> io::Result<OwnedFd> {
+        let found = statx(opened.as_fd(), c"", libc::AT_EMPTY_PATH | libc::AT_STATX_DONT_SYNC)?;
+        let is_wanted = found.stx_ino == node_id(wanted.ino) && self.contains(&found);
+        is_wanted.then_some(opened).ok_or(Errno::ESTALE.into())
     }
 
     /// Waits for the current holder of the file's inode lock.
@@ -168,21 +177,15 @@ impl OwnMount {
     }
 }
 
-/// The ways to find a directory again.
-#[derive(Debug)]
-pub(super) struct Directory {
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FileHandle {
     pub ino: InodeId,
     pub generation: u32,
-    /// From the root. It is outdated if another mount has moved the directory.
-    pub path: Option<Vec<Vec<u8>>>,
 }
 
-impl Directory {
-    const FLAGS: OFlag =
-        OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
-
+impl FileHandle {
     /// Takes no lock and works after a move, but needs CAP_DAC_READ_SEARCH.
-    fn open_by_handle(&self, root: &Path) -> nix::Result<OwnedFd> {
+    fn open(self, root: &Path) -> nix::Result<OwnedFd> {
         /// See `fuse_encode_fh`.
         const FILEID_INO64_GEN: u32 = 0x81;
 
@@ -194,16 +197,27 @@ impl Directory {
 
         // SAFETY: the handle is as long as it says, and nothing else owns the new descriptor.
         unsafe {
-            let (handle, flags) = (handle.as_mut_ptr(), Self::FLAGS.bits());
+            let (handle, flags) = (handle.as_mut_ptr(), PATH_FLAGS.bits());
             let fd = libc::syscall(libc::SYS_open_by_handle_at, root.as_raw_fd(), handle, flags);
             Errno::result(fd).map(|fd| OwnedFd::from_raw_fd(fd as RawFd))
         }
     }
+}
 
+/// The ways to find a directory again.
+#[derive(Debug)]
+pub(super) struct Directory {
+    pub handle: FileHandle,
+    /// From the root. It is outdated if another mount has moved the directory.
+    pub path: Option<Vec<Vec<u8>>>,
+}
+
+impl Directory {
     fn open_by_path(&self, root: &Path) -> nix::Result<OwnedFd> {
-        let root = nix::fcntl::open(root, Self::FLAGS, Mode::empty())?;
+        let flags = PATH_FLAGS | OFlag::O_DIRECTORY;
+        let root = nix::fcntl::open(root, flags, Mode::empty())?;
         self.path.as_ref().ok_or(Errno::ESTALE)?.iter().try_fold(root, |parent, name| {
-            nix::fcntl::openat(&parent, name.as_slice(), Self::FLAGS, Mode::empty())
+            nix::fcntl::openat(&parent, name.as_slice(), flags, Mode::empty())
         })
     }
 }
@@ -222,6 +236,13 @@ fn statx(directory: BorrowedFd, path: &CStr, flags: libc::c_int) -> nix::Result<
             libc::statx(directory, path.as_ptr(), flags, libc::STATX_BASIC_STATS, &mut stat);
         Errno::result(status).map(|_| stat)
     }
+}
+
+/// Makes the kernel fetch the attributes, and returns those that it then has.
+fn refresh(opened: OwnedFd) -> io::Result<Visited> {
+    let stat = |sync| statx(opened.as_fd(), c"", libc::AT_EMPTY_PATH | sync);
+    stat(libc::AT_STATX_FORCE_SYNC)?;
+    Ok(applied(stat(libc::AT_STATX_DONT_SYNC)?))
 }
 
 /// False in a container that has a user namespace.

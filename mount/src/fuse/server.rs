@@ -27,7 +27,7 @@ use crate::fuse::ledger_file::LedgerFile;
 use crate::fuse::metrics;
 use crate::fuse::node_ids;
 use crate::fuse::notifier::{Notifier, VisitReport};
-use crate::fuse::own_mount::{Directory, is_own_thread};
+use crate::fuse::own_mount::{Directory, FileHandle, is_own_thread};
 use crate::fuse::replies::{self, PendingReply};
 use crate::fuse::request_limit::Permit;
 use crate::fuse::signal_watch::SignalWatch;
@@ -541,6 +541,9 @@ impl Machine for Server {
                 self.notifications += 1;
                 notifier.extend_size(extension);
             }
+            let cluster = self.fs.cluster();
+            let handle =
+                |ino| FileHandle { ino, generation: replies::generation(ino, cluster).0 as u32 };
             while let Some((id, task)) = internal::poll_task(&mut self.fs) {
                 self.notifications += 1;
                 match task {
@@ -549,12 +552,11 @@ impl Machine for Server {
                     KernelTask::RemovalMarker(directory) => notifier.mark_removals(id, directory),
                     KernelTask::AwaitSleep(thread) => notifier.await_sleep(id, thread),
                     KernelTask::VisitDirectory { ino, path } => {
-                        let generation = replies::generation(ino, self.fs.cluster()).0 as u32;
-                        notifier.visit_directory(id, Directory { ino, generation, path })
+                        notifier.visit_directory(id, Directory { handle: handle(ino), path })
                     }
                     KernelTask::Visit(ino, visit) => {
                         self.visits.insert(id, ino);
-                        notifier.visit(id, ino, visit);
+                        notifier.visit(id, handle(ino), visit);
                     }
                 }
             }

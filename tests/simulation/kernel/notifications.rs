@@ -84,6 +84,11 @@ impl Kernel {
             return None;
         }
         self.state(|state| state.adopt(ROOT));
+        if visit == Visit::Permissions && self.has_handle(ino) {
+            self.fetch_attributes(ino, Fields::All).await.ok()?;
+            return self.read_cache(ino).await;
+        }
+
         let root_lock = self.lock(ROOT, Mode::Shared).await;
         let version = self.request_version().await;
         let found =
@@ -92,7 +97,7 @@ impl Kernel {
         self.update_attributes(found.attributes?, found.attributes_lifetime, version).await;
         drop(root_lock);
         match visit {
-            Visit::Size | Visit::WriteBack => {}
+            Visit::Size | Visit::Permissions | Visit::WriteBack => {}
             Visit::Lock => drop(self.lock(ino, Mode::Exclusive).await),
             Visit::Flush => self.close(self.open(ino, libc::O_RDONLY).await.ok()?).await.ok()?,
         }
@@ -100,8 +105,12 @@ impl Kernel {
         Some(if visit == Visit::Flush { Visited::Flushed } else { cached })
     }
 
+    /// A daemon that cannot see the threads stands for one that may not use file handles either.
+    fn has_handle(&self, ino: InodeId) -> bool {
+        self.state(|state| !state.hides_threads && state.inodes.contains_key(&ino))
+    }
+
     /// A thread of the daemon opens the directory, and calls statx(2) with `AT_STATX_FORCE_SYNC`.
-    /// One that cannot see the threads stands for one that may not use file handles either.
     pub(super) async fn visit_directory(
         &self,
         ino: InodeId,
@@ -109,7 +118,7 @@ impl Kernel {
     ) -> Option<Visited> {
         self.preempt().await;
         self.state(|state| state.adopt(ROOT));
-        if self.state(|state| state.hides_threads || !state.inodes.contains_key(&ino)) {
+        if !self.has_handle(ino) {
             let names = path?.into_iter().map(|name| Name::new(name).expect("a name"));
             self.walk(ROOT, &Vec::from_iter(names)).await.ok().filter(|found| *found == ino)?;
         }

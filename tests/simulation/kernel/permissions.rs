@@ -27,6 +27,16 @@ impl Kernel {
         Ok(self.state(|state| state.inodes[&ino].attributes))
     }
 
+    /// What `may_linkat` applies. It runs under the lock of the new name's directory.
+    pub async fn permissions_for_link(
+        &self,
+        ino: InodeId,
+        parent: InodeId,
+    ) -> Result<Attributes, Status> {
+        let _lock = self.lock_for_change(parent).await?;
+        self.permissions(ino).await
+    }
+
     /// The ACL that `fuse_permission` applies to a user other than the owner. Empty if there is
     /// none.
     pub async fn effective_acl(&self, ino: InodeId) -> Result<Bytes, Status> {

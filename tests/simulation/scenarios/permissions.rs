@@ -11,7 +11,7 @@ use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::namespace::{NewKind, SetAttributes, SetTime, WriteAt};
+use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, SetTime, WriteAt};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::busy_directories::cluster::Cluster;
@@ -171,4 +171,36 @@ pub fn restrict_a_busy_file(seed: u64, bug: Option<SharingBug>) {
 #[test]
 fn new_permissions_hold_while_a_file_is_written() {
     with_seeds(96, |seed| restrict_a_busy_file(seed, None));
+}
+
+#[test]
+fn link_into_the_root_does_not_block_the_update_of_its_file() {
+    with_seeds(24, |seed| {
+        let mut cluster = Cluster::new(seed, None, Level::OWN, 256 << 20);
+        let mount = cluster.start_mount(0);
+        let library = cluster.run.start_client(1);
+        let ino = cluster.run.create(library, ROOT, "file", NewKind::File);
+
+        for mode in 0o600..0o604 {
+            let set = SetAttributes { mode: Some(mode), ..Default::default() };
+            cluster
+                .run
+                .call_ok(library, Call::Op(Op::SetAttributes { ino, set, required_owner: None }));
+            cluster.run.call_ok(library, Call::Flush);
+            cluster.run.run_for(15 * SECOND);
+
+            let started = cluster.now();
+            cluster.spawn(mount, async move |kernel| {
+                if mode == 0o600 {
+                    assert_eq!(kernel.walk(ROOT, &[name("file")]).await, Ok(ino));
+                }
+                assert_eq!(kernel.permissions_for_link(ino, ROOT).await.unwrap().mode, mode);
+            });
+            while cluster.has_threads() {
+                cluster.step();
+            }
+            let can_use_handles = !cluster.run.world.mount(mount).kernel().hides_threads();
+            assert!(cluster.now() - started < SECOND || !can_use_handles, "the visit was blocked");
+        }
+    });
 }

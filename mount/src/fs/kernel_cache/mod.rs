@@ -771,7 +771,7 @@ impl KernelCache {
     fn notify(&mut self, now: Time, id: u64, notification: Notification) {
         tracing::debug!(id, ?notification, "notifying the kernel");
         self.files.on_notification(id, &notification);
-        if let Notification::Visit(ino, Visit::Size) = notification {
+        if let Notification::Visit(ino, Visit::Size | Visit::Permissions) = notification {
             self.permissions.on_visit(id, ino);
         }
         if !self.detours.admit(now, id, &notification, &self.files, &mut self.notifications) {

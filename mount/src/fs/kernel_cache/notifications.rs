@@ -25,6 +25,9 @@ pub struct SizeExtension {
 pub enum Visit {
     /// Applies the reply to that lookup, and reports what the kernel then has.
     Size,
+    /// Like `Size`, but by file handle if the mount has the privilege. The lookup needs the root
+    /// directory's lock, which a `link` may hold while it checks the file's permissions.
+    Permissions,
     /// Waits for the current holder of the inode lock.
     Lock,
     /// Opens and closes the file, which writes its dirty pages back without dropping them.

@@ -120,7 +120,7 @@ impl KernelCache {
             // Only the last step of a refresh is safe from that refresh's own invalidations.
             return self.files.refresh_with_visit(ino);
         } else {
-            self.notifications.send(Notification::Visit(ino, Visit::Size));
+            self.notifications.send(Notification::Visit(ino, Visit::Permissions));
         }
         true
     }
