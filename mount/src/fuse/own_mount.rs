@@ -24,6 +24,7 @@ use dfs_proto::types::InodeId;
 use dfs_runtime::{entropy, mountinfo};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag};
+use nix::sched::CloneFlags;
 use nix::sys::stat::Mode;
 
 use crate::fs::kernel_cache::{Permissions, Visited};
@@ -189,18 +190,23 @@ impl FileHandle {
         /// See `fuse_encode_fh`.
         const FILEID_INO64_GEN: u32 = 0x81;
 
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let root = nix::fcntl::open(root, flags, Mode::empty())?;
+        // The call needs a place in the file system. A descriptor would cost two requests, so this
+        // thread gets a working directory of its own.
+        nix::sched::unshare(CloneFlags::CLONE_FS)?;
+        nix::unistd::chdir(root)?;
+
         let node = node_id(self.ino);
         // A `struct file_handle` with 12 bytes of content.
         let mut handle = [12, FILEID_INO64_GEN, (node >> 32) as u32, node as u32, self.generation];
 
         // SAFETY: the handle is as long as it says, and nothing else owns the new descriptor.
-        unsafe {
+        let opened = unsafe {
             let (handle, flags) = (handle.as_mut_ptr(), PATH_FLAGS.bits());
-            let fd = libc::syscall(libc::SYS_open_by_handle_at, root.as_raw_fd(), handle, flags);
+            let fd = libc::syscall(libc::SYS_open_by_handle_at, libc::AT_FDCWD, handle, flags);
             Errno::result(fd).map(|fd| OwnedFd::from_raw_fd(fd as RawFd))
-        }
+        };
+        // Staying would keep the mount busy.
+        nix::unistd::chdir("/").and(opened)
     }
 }
 
