@@ -1,11 +1,17 @@
 //! A mount's errors reach the operator.
 
 use std::fs;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_test_support::{Cluster, Mount, TempDir, program, random_bytes, require, wait_until};
+use dfs_test_support::posix::checked;
+use dfs_test_support::{
+    Cluster, Mount, TempDir, names, program, random_bytes, require, wait_until,
+};
+use nix::mount::{MntFlags, umount2};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -53,9 +59,43 @@ fn background_mount_logs_to_syslog() {
 #[test]
 fn killed_mount_leaves_a_line_in_syslog() {
     require!(Fuse, Procps);
-    let kill =
-        "kill -KILL $(pgrep --ns $$ --nslist mnt -x dfs-mount); ! stat -f mnt; umount -l mnt";
+    // The guard has the same name until its exec(2) is complete.
+    let kill = "pkill -KILL --oldest --ns $$ --nslist mnt -x dfs-mount
+        ! stat -f mnt; umount -l mnt";
     await_syslog(kill, "the mount process is gone");
+}
+
+/// A dying process fails the requests that it has read before it releases its locks.
+#[test]
+fn crash_is_logged_if_the_unmount_overtakes_the_exit() {
+    require!(Fuse);
+    let cluster = Cluster::start(1);
+    let log = cluster.temp.path().join("mount.log");
+    let mount = Mount::with(&["--log-file", log.to_str().unwrap(), &cluster.addresses()]);
+    let _token = share_flock_of(mount.pid());
+
+    mount.signal(libc::SIGKILL);
+    umount2(mount.path(), MntFlags::MNT_DETACH).unwrap();
+    let is_logged = || fs::read_to_string(&log).unwrap().contains("the mount process is gone");
+    wait_until(TIMEOUT, "the guard logs", is_logged);
+}
+
+/// Copies the descriptors with which the process holds a `flock`, which then outlives it.
+fn share_flock_of(pid: u32) -> Vec<OwnedFd> {
+    let directory = PathBuf::from(format!("/proc/{pid}/fdinfo"));
+    let mut numbers = names(&directory);
+    numbers
+        .retain(|it| fs::read_to_string(directory.join(it)).is_ok_and(|it| it.contains("FLOCK")));
+    assert!(!numbers.is_empty(), "the mount holds no lock");
+
+    // SAFETY: both system calls return a new descriptor.
+    let own = |result| unsafe { OwnedFd::from_raw_fd(checked(result).unwrap() as RawFd) };
+    // SAFETY: the arguments are integers.
+    let call =
+        |number, first: RawFd, second: RawFd| unsafe { libc::syscall(number, first, second, 0) };
+    let process = own(call(libc::SYS_pidfd_open, pid as RawFd, 0));
+    let copy = |it: &String| call(libc::SYS_pidfd_getfd, process.as_raw_fd(), it.parse().unwrap());
+    numbers.iter().map(copy).map(own).collect()
 }
 
 #[test]
