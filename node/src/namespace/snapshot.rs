@@ -194,8 +194,9 @@ impl SnapshotLoader {
         }
         if let Row::Header(header) = row {
             // Before the cluster is created, the map is empty and has 0 replicas.
-            if self.namespace.is_some() || !header.map.is_well_formed() && header.map.replicas != 0
-            {
+            let is_map_valid = header.map.is_well_formed() || header.map.replicas == 0;
+            // The state hash encodes the header at its own level, which must have all its fields.
+            if self.namespace.is_some() || !is_map_valid || header.map.level.0 < self.level {
                 return Err(Status::Malformed);
             }
             self.namespace = Some(Box::new(Namespace::from_header(*header)));

@@ -153,7 +153,11 @@ impl Serialize for Backref {
 
 impl<'de> Deserialize<'de> for Backref {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        u64::deserialize(deserializer).map(|record| Backref(InodeId(record)))
+        let record = u64::deserialize(deserializer)?;
+        let backref = Backref(InodeId(record));
+        // The state hash does not cover a derived pointer, so it would not reveal a wrong one.
+        let is_stored = backref.record() == record;
+        is_stored.then_some(backref).ok_or_else(|| serde::de::Error::custom("a derived pointer"))
     }
 }
 
