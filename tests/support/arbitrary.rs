@@ -1,9 +1,15 @@
 //! Structure-aware fuzzing: a serde deserializer that generates a value of any type from arbitrary
-//! bytes. New commands and messages are covered automatically.
+//! bytes. It uses the newest protocol level, so new commands and messages are covered automatically.
 //!
 //! IDs and names come from a small set, so that values refer to each other. Other numbers are
 //! biased toward small and boundary values.
 
+use std::collections::BTreeSet;
+
+use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
+use dfs_proto::level::Level;
+use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL};
+use dfs_proto::types::SNAPSHOTS;
 use serde::de::value::{Error, U32Deserializer};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess,
@@ -11,9 +17,8 @@ use serde::de::{
 };
 use serde::forward_to_deserialize_any;
 
-const FILE_NAMES: &[&[u8]] = &[b"a", b"b", b"c", b"d", b".."];
-const XATTR_NAMES: &[&[u8]] =
-    &[b"user.a", b"security.capability", b"system.posix_acl_access", b"system.posix_acl_default"];
+const FILE_NAMES: &[&[u8]] = &[b"a", b"b", b"c", b"d", b"..", SNAPSHOTS];
+const XATTR_NAMES: &[&[u8]] = &[b"user.a", CAPABILITY, ACCESS_ACL, DEFAULT_ACL, REPLICAS_ATTRIBUTE];
 /// Boundaries of pages, slots (1 MiB sections of a file) and integer types. When the larger values
 /// are used as slot indexes, the byte offset overflows a `u64`.
 const BOUNDARIES: &[u64] = &[
@@ -38,6 +43,41 @@ pub struct Source<'a> {
     type_name: &'static str,
     /// If not empty, generated inode numbers are limited to these.
     inodes: &'a [u64],
+    /// The enums in the last value.
+    choices: Vec<Choice>,
+}
+
+struct Choice {
+    type_name: &'static str,
+    variants: &'static [&'static str],
+    chosen: usize,
+}
+
+/// Which variants a test has used, of all the enums that it has come across.
+#[derive(Default)]
+pub struct Coverage {
+    offered: BTreeSet<(&'static str, &'static str)>,
+    used: BTreeSet<(&'static str, &'static str)>,
+}
+
+impl Coverage {
+    /// Counts the source's last value as used. Returns whether it has a new variant.
+    pub fn add(&mut self, source: &Source) -> bool {
+        let before = self.used.len();
+        for &Choice { type_name, variants, chosen } in &source.choices {
+            if self.used.insert((type_name, variants[chosen])) {
+                self.offered.extend(variants.iter().map(|variant| (type_name, *variant)));
+            }
+        }
+        self.used.len() > before
+    }
+
+    /// The unused variants, as `Type::Variant`.
+    pub fn missing(&self) -> Vec<String> {
+        assert!(!self.used.is_empty(), "no value was used");
+        let missing = self.offered.difference(&self.used);
+        missing.map(|(type_name, variant)| format!("{type_name}::{variant}")).collect()
+    }
 }
 
 impl<'a> Source<'a> {
@@ -47,7 +87,7 @@ impl<'a> Source<'a> {
 
     /// A source that only generates the given inode numbers.
     pub fn with_inodes(bytes: &'a [u8], inodes: &'a [u64]) -> Self {
-        Source { bytes, type_name: "", inodes }
+        Source { bytes, type_name: "", inodes, choices: Vec::new() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -63,7 +103,8 @@ impl<'a> Source<'a> {
 
     /// Generates a value. Returns `None` if the type's own validation rejects it.
     pub fn value<T: DeserializeOwned>(&mut self) -> Option<T> {
-        T::deserialize(self).ok()
+        self.choices.clear();
+        Level::OWN.on_link(|| T::deserialize(self).ok())
     }
 
     fn number(&mut self) -> u64 {
@@ -206,11 +247,12 @@ impl<'de> Deserializer<'de> for &mut Source<'_> {
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        type_name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
         let index = u32::from(self.byte()) % variants.len() as u32;
+        self.choices.push(Choice { type_name, variants, chosen: index as usize });
         visitor.visit_enum(Variant { source: self, index })
     }
 

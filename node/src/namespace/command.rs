@@ -94,8 +94,8 @@ pub struct SpaceLimits {
     /// rejected.
     ///
     /// There are two exceptions. An operation may always use space that its session reserved. Up to
-    /// twice the limit, an operation may also fill preallocated space, or overwrite existing data
-    /// with a chunk or a hole.
+    /// `Namespace::change_limit`, an operation may also fill preallocated space, or overwrite
+    /// existing data with a chunk or a hole.
     pub namespace_bytes_max: u64,
     /// Limit for inline data (file data stored in the metadata itself). Above it, clients must
     /// store data as chunks.

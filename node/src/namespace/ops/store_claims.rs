@@ -103,7 +103,6 @@ mod tests {
 
     fn world_with_file() -> (World, InodeId) {
         let mut world = World::new();
-        world.raise_level();
         let ino = world.file("array");
         (world, ino)
     }

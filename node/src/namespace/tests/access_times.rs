@@ -3,7 +3,6 @@
 use dfs_proto::wire::internal::access_times::MARKED_FILES_MAX;
 use dfs_proto::wire::internal::saves::SavesState;
 
-use super::fork::world;
 use super::*;
 
 const OLD: Timestamp = Timestamp { seconds: -200_000, nanos: 0 };
@@ -15,7 +14,7 @@ fn set_atime(world: &mut World, ino: InodeId, time: Timestamp) {
 
 #[test]
 fn a_read_changes_nothing_that_forks_or_saves_notice() {
-    let mut world = world();
+    let mut world = World::new();
     let top = world.directory(ROOT, "top");
     let ino = world.create(top, "file", NewKind::File).unwrap().ino;
     set_atime(&mut world, ino, OLD);
@@ -46,7 +45,7 @@ fn a_read_changes_nothing_that_forks_or_saves_notice() {
 /// Exceeds `access_updates::KEPT_BYTES_MAX` and `access_times::SENT_BYTES_MAX`.
 #[test]
 fn too_many_updates_are_announced_without_a_list() {
-    let mut world = world();
+    let mut world = World::new();
     let reads = Vec::from_iter((0..MARKED_FILES_MAX).map(|n| (world.file(&n.to_string()), OLD)));
     // This copy is changed without log entries, which `World` would notice.
     let mut namespace = Namespace::new(world.namespace.limits());

@@ -5,8 +5,9 @@
 //! test's logs to enforce that.
 
 use dfs_proto::random::Random;
-use dfs_proto::wire::check;
-use dfs_test_support::arbitrary;
+use dfs_proto::wire::quota::QuotaLimits;
+use dfs_proto::wire::{check, codec};
+use dfs_test_support::arbitrary::{Coverage, Source};
 
 use super::*;
 
@@ -16,7 +17,9 @@ const OP_BYTES_MAX: usize = 160;
 
 #[test]
 fn arbitrary_operations_preserve_invariants() {
-    for seed in dfs_test_support::seeds(0..5) {
+    let mut coverage = Coverage::default();
+    let seeds = dfs_test_support::seeds(0..5);
+    for seed in seeds.clone() {
         let mut world = World::new();
         let mut random = Random::new(seed);
         let directory = world.directory(ROOT, "a");
@@ -26,20 +29,33 @@ fn arbitrary_operations_preserve_invariants() {
         world.write(file, WriteAt::End, b"content").unwrap();
         let gone = world.file("d");
         world.unlink("d").unwrap();
-        let inodes = [ROOT, directory, inner, file, link.ino, gone].map(|ino| ino.0);
+        world.set_quota(directory, Some(QuotaLimits::default())).unwrap();
+        let fork = world.fork(directory, ROOT, "fork").unwrap();
+        let snapshots = world.op(Op::OpenSnapshots(Needs(directory))).unwrap();
+        let snapshots = snapshots.attributes().unwrap().ino;
+        let snapshot = world.fork(directory, snapshots, "a").unwrap();
+        let shared = world.namespace.child(fork, &name("b")).unwrap();
+        let inodes =
+            [ROOT, directory, inner, file, link.ino, gone, fork, snapshots, snapshot, shared];
+        let inodes = inodes.map(|ino| ino.0);
+
         let mut refused = 0;
-        for _ in 0..1500 {
+        for _ in 0..3000 {
             let bytes = random.bytes(60);
-            let Some(op) = arbitrary::Source::with_inodes(&bytes, &inodes).value::<Op>() else {
-                continue;
-            };
-            let is_short = dfs_proto::wire::codec::length(&op, OP_BYTES_MAX).is_ok();
+            let mut source = Source::with_inodes(&bytes, &inodes);
+            let Some(op) = source.value::<Op>() else { continue };
+            let is_short = Level::OWN.in_cluster(|| codec::length(&op, OP_BYTES_MAX)).is_ok();
             // The leader proposes only operations that pass this check.
             if is_short && check::op(&op).is_ok() {
+                coverage.add(&source);
                 refused += u64::from(world.op(op).is_err());
             }
         }
         assert!(refused > 100, "only {refused} operations were rejected");
         world.namespace.check_invariants();
     }
+
+    let mut missing = coverage.missing();
+    missing.retain(|variant| variant.starts_with("Op::"));
+    assert!(missing.is_empty() || seeds.count() == 1, "never applied: {missing:?}");
 }

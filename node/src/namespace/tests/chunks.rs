@@ -333,21 +333,10 @@ fn store_on_targets(world: &mut World, count: u64, length: u32) -> InodeId {
     ino
 }
 
-/// Adds nodes to a cluster whose protocol level was raised.
-fn join_raised(world: &mut World, nodes: std::ops::RangeInclusive<u64>) {
-    for node in nodes {
-        let command = Command::SetMember(member(node, node as u16));
-        let entry = LogEntry { command, level: world.namespace.level(), ..LogEntry::empty() };
-        let index = world.namespace.applied() + 1;
-        world.apply_after_panic(index, &entry).unwrap();
-        world.log.push((index, entry));
-    }
-}
-
 #[test]
 fn placement_groups_grow_only_in_nearly_empty_cluster() {
     let has_many = |world: &World| world.namespace.map().has_many_groups.0;
-    let mut old = World::new();
+    let mut old = World::at_level(12);
     (3..=17).for_each(|node| old.join(node));
     assert!(!has_many(&old), "the old protocol level does not support more placement groups");
     old.raise_level();
@@ -355,11 +344,10 @@ fn placement_groups_grow_only_in_nearly_empty_cluster() {
     assert!(has_many(&old), "the additional groups remain when the cluster shrinks");
 
     let mut world = World::new();
-    world.raise_level();
-    join_raised(&mut world, 3..=16);
+    (3..=16).for_each(|node| world.join(node));
     assert!(!has_many(&world));
     let ino = store_on_targets(&mut world, 640, 1 << 20);
-    join_raised(&mut world, 17..=17);
+    world.join(17);
     assert!(
         !has_many(&world),
         "with 640 MiB of 8 GiB used, adding groups would move too much data"
@@ -369,9 +357,9 @@ fn placement_groups_grow_only_in_nearly_empty_cluster() {
         world.apply(Command::Trim { inos: vec![ino] }).unwrap();
     }
     world.apply(Command::MarkDead { node: NodeId(17) }).unwrap();
-    join_raised(&mut world, 17..=17);
+    world.join(17);
     assert!(!has_many(&world), "a rejoining node does not add placement groups");
-    join_raised(&mut world, 18..=18);
+    world.join(18);
     assert!(has_many(&world));
 }
 
@@ -379,7 +367,6 @@ fn placement_groups_grow_only_in_nearly_empty_cluster() {
 fn only_first_scan_after_node_failure_is_unpaced() {
     let mut world = World::new();
     (3..=20).for_each(|node| world.join(node));
-    world.raise_level();
     store_on_targets(&mut world, 2 * limits::REPAIR_WALK_VISITS as u64, 1000);
     let mut planner = Planner::default();
     let here = LocalNode {
@@ -410,10 +397,7 @@ fn only_first_scan_after_node_failure_is_unpaced() {
 #[test]
 fn partly_freed_file_is_recorded_until_it_is_gone() {
     for is_raised in [false, true] {
-        let mut world = World::new();
-        if is_raised {
-            world.raise_level();
-        }
+        let mut world = if is_raised { World::new() } else { World::at_level(12) };
         let ino = world.file("large");
         // A slot and its extent take one visit each.
         for slot in 0..=limits::COMMAND_VISITS_MAX as u64 / 2 {

@@ -37,7 +37,6 @@ fn shutdown_refuses_changes_and_never_goes_back() {
     use crate::namespace::{Shutdown, ShutdownStep};
 
     let mut world = World::new();
-    world.raise_level();
     let ino = world.file("a");
     let step = |step, is_requested| Shutdown { step, is_requested };
     world.apply(Command::Shutdown(Needs(step(ShutdownStep::Closed, true)))).unwrap();
@@ -51,7 +50,6 @@ fn shutdown_refuses_changes_and_never_goes_back() {
 #[test]
 fn only_a_draining_member_can_be_paused() {
     let mut world = World::new();
-    world.raise_level();
     let pause = Command::PauseDrain(Needs(NodeId(1)));
     world.leave(1);
     world.apply(pause.clone()).unwrap();
@@ -85,7 +83,7 @@ fn corrupt_raft_snapshot_is_rejected() {
     let (bytes, last) = world.namespace.next_snapshot_slice(1 << 20).unwrap();
     assert!(last);
     let load = |bytes: &[u8]| {
-        let mut loader = SnapshotLoader::new(Level::FIRST);
+        let mut loader = SnapshotLoader::new(Level::OWN);
         loader.push(bytes)?;
         loader.finish().map(|namespace| namespace.state_hash())
     };
@@ -111,7 +109,7 @@ fn raft_snapshot_with_excessive_reservations_is_rejected() {
     world.namespace.change_session(SESSION, |session| session.reserved = u64::MAX);
     world.namespace.begin_snapshot();
     let (bytes, _) = world.namespace.next_snapshot_slice(1 << 20).unwrap();
-    assert_eq!(SnapshotLoader::new(Level::FIRST).push(&bytes), Err(Status::Malformed));
+    assert_eq!(SnapshotLoader::new(Level::OWN).push(&bytes), Err(Status::Malformed));
 }
 
 #[test]
@@ -130,7 +128,8 @@ fn recovery_keeps_files_and_drops_members_and_sessions() {
         (map.cluster, map.epoch, &map.voters[..], map.replicas),
         (ClusterId(10), Epoch(epoch.0 + 3), &[NodeId(5)][..], 2)
     );
-    assert!(map.members == [member(5, 1)] && world.namespace.sessions().len() == 0);
+    assert_eq!(map.members, [member(5, 1).with_default_zone(Level::OWN)]);
+    assert_eq!(world.namespace.sessions().len(), 0);
     assert_eq!((world.namespace.applied(), world.namespace.time()), (applied + 1, time));
     assert!(
         world.namespace.lineage().eq([ClusterId(9)]) && world.namespace.drain_effects().is_empty()

@@ -2,7 +2,6 @@
 
 use dfs_proto::wire::quota::QuotaLimits;
 
-use super::fork::world;
 use super::*;
 
 const LIMITS: Option<QuotaLimits> = Some(QuotaLimits { bytes: None, files: Some(2) });
@@ -40,7 +39,7 @@ impl World {
 
 #[test]
 fn every_kind_of_copy_enforces_the_quota() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, user) = world.homes();
     let snapshot = world.take_snapshot(top, "s");
     world.take_snapshot(user, "s");
@@ -61,7 +60,7 @@ fn every_kind_of_copy_enforces_the_quota() {
 
 #[test]
 fn copied_quotas_do_not_nest() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, user) = world.homes();
     let outer = world.directory(ROOT, "outer");
     world.set_quota(outer, Some(QuotaLimits::default())).unwrap();
@@ -86,9 +85,7 @@ fn copied_quotas_do_not_nest() {
 
 #[test]
 fn images_from_before_an_upgrade_are_not_reused() {
-    let mut world = World::new();
-    let raise = Raise { level: Level::new(23), epoch: world.namespace.map().epoch };
-    world.apply(Command::Raise(Needs(raise))).unwrap();
+    let mut world = World::at_level(23);
     let (top, _) = world.homes();
     let old = world.fork(top, ROOT, "old").unwrap();
     world.raise_level();

@@ -157,10 +157,7 @@ fn unchanged_layout_is_not_resent() {
 fn slot_at_extent_limit_requires_compaction() {
     let mut world = World::new();
     let ino = world.file("a");
-    let extents_max = limits::SLOT_EXTENTS_MAX as u64;
-    for index in 0..extents_max {
-        world.write(ino, WriteAt::Offset(index * 10), b"x").unwrap();
-    }
+    let extents_max = world.fragment(ino, 0, 10);
     let before = world.attributes(ino);
     assert_eq!(world.write(ino, WriteAt::Offset(extents_max * 10), b"x"), Err(Status::Busy));
     assert_eq!(world.attributes(ino), before);
@@ -220,13 +217,12 @@ fn skipped_files_leave_room_for_other_layouts() {
 /// change.
 #[test]
 fn future_client_timestamps_are_clamped() {
-    let mut world = World::new();
-    let parent = world.directory(ROOT, "own");
-    world.op(Op::AcquireWrite { ino: parent }).unwrap();
     let ahead = Timestamp { seconds: 3600, nanos: 0 };
     let chosen = Timestamp { seconds: 9999, nanos: 0 };
-    for (level, is_corrected) in [(15, false), (16, true)] {
-        world.namespace.header.map.level = Since(Level::new(level));
+    for (level, is_corrected) in [(15, false), (Level::OWN.number(), true)] {
+        let mut world = World::at_level(level);
+        let parent = world.directory(ROOT, "own");
+        world.op(Op::AcquireWrite { ino: parent }).unwrap();
         let expected =
             |world: &World, reported| if is_corrected { world.namespace.time() } else { reported };
         let ino = world.next_inode(SESSION);

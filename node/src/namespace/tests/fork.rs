@@ -10,13 +10,6 @@ use super::*;
 use crate::namespace::ops::usage::SUBTREE_DEPTH_MAX;
 use crate::namespace::tables::{PACKED_AFTER, frozen_inode};
 
-/// A world at the newest protocol level.
-pub(super) fn world() -> World {
-    let mut world = World::new();
-    world.raise_level();
-    world
-}
-
 impl World {
     pub(super) fn fork(
         &mut self,
@@ -57,7 +50,7 @@ impl World {
 
 #[test]
 fn fork_is_complete_and_independent() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let below = world.directory(source, "below");
     let file = world.create(below, "file", NewKind::File).unwrap().ino;
@@ -96,7 +89,7 @@ fn fork_is_complete_and_independent() {
 
 #[test]
 fn snapshots_are_hidden_and_block_rmdir() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     world.create(source, "file", NewKind::File).unwrap();
     let open = Op::OpenSnapshots(Needs(source));
@@ -122,7 +115,7 @@ fn snapshots_are_hidden_and_block_rmdir() {
 
 #[test]
 fn non_root_must_own_subtree_to_fork_or_remove_it() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let file = world.create(source, "file", NewKind::File).unwrap().ino;
     let fork =
@@ -145,7 +138,7 @@ fn non_root_must_own_subtree_to_fork_or_remove_it() {
 
 #[test]
 fn unlink_in_fork_frees_space() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     // Create more files than one log entry can unshare. Unsharing runs in reverse name order, so
     // `large` is unlinked from the fork while some of the `a*` files are still shared.
@@ -167,7 +160,7 @@ fn unlink_in_fork_frees_space() {
 
 #[test]
 fn unlink_in_fork_subdirectory_frees_space() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     for at in 0..30 {
         world.create(source, &format!("a{at}"), NewKind::File).unwrap();
@@ -187,7 +180,6 @@ fn unlink_in_fork_subdirectory_frees_space() {
 fn large_fork_cannot_exhaust_metadata_memory() {
     let namespace_bytes_max = 8 << 20;
     let mut world = World::with_limits(SpaceLimits { namespace_bytes_max, ..Default::default() });
-    world.raise_level();
     let source = world.directory(ROOT, "source");
     let mut at = 0;
     while world.namespace.usage().namespace_bytes < namespace_bytes_max / 8 * 5 {
@@ -205,7 +197,7 @@ fn large_fork_cannot_exhaust_metadata_memory() {
 
 #[test]
 fn ancestry_follows_all_hard_links() {
-    let mut world = world();
+    let mut world = World::new();
     let a = world.directory(ROOT, "a");
     let b = world.directory(ROOT, "b");
     let inner = world.directory(a, "inner");
@@ -226,7 +218,7 @@ fn ancestry_follows_all_hard_links() {
 
 #[test]
 fn frozen_inodes_reject_direct_changes() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     world.create(source, "file", NewKind::File).unwrap();
     world.fork(source, ROOT, "copy").unwrap();
@@ -261,7 +253,7 @@ fn frozen_inodes_reject_direct_changes() {
 
 #[test]
 fn chown_transfers_snapshots() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let opened = world.op(Op::OpenSnapshots(Needs(source)));
     let Ok(OpReply::Entry { attributes: Attributes { ino, .. }, .. }) = opened else { panic!() };
@@ -279,7 +271,7 @@ fn chown_transfers_snapshots() {
 
 #[test]
 fn query_lists_directories_with_snapshots() {
-    let mut world = world();
+    let mut world = World::new();
     let after = |world: &World, after| match world.namespace.query(&Query::Snapshots(Needs(after)))
     {
         Ok(QueryReply::Snapshots(Needs(found))) => found,
@@ -301,7 +293,7 @@ fn query_lists_directories_with_snapshots() {
 
 #[test]
 fn unchanged_directories_keep_origin_across_forks() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let a = world.directory(source, "a");
     let b = world.directory(source, "b");
@@ -349,7 +341,7 @@ fn unchanged_directories_keep_origin_across_forks() {
 
 #[test]
 fn fork_of_fork_takes_one_log_entry_and_one_inode() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     for directory in 0..10 {
         let parent = world.directory(source, &format!("{directory}"));
@@ -378,7 +370,7 @@ fn subtree_depth_is_limited() {
 }
 
 fn fork_and_measure_deep_subtrees() {
-    let mut world = world();
+    let mut world = World::new();
     let top = world.directory(ROOT, "top");
     let mut directories = Vec::new();
     let mut parent = top;

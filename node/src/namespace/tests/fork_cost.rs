@@ -39,9 +39,7 @@ impl World {
 
 #[test]
 fn images_share_unchanged_files_after_upgrade() {
-    let mut world = World::new();
-    let raise = Raise { level: Level::new(23), epoch: world.namespace.map().epoch };
-    world.apply(Command::Raise(Needs(raise))).unwrap();
+    let mut world = World::at_level(23);
     let source = world.wide_directory();
     let cost = |world: &mut World, text| {
         world.append_to_first(source).unwrap();
@@ -69,7 +67,6 @@ fn unsharing_stays_within_node_memory() {
             let small = Member { memory: MEMORY, ..member(node + 10, node as u16) };
             world.apply(Command::SetMember(small)).unwrap();
         }
-        world.raise_level();
         let source = world.wide_directory();
         let forks: Vec<InodeId> =
             (0..30).map(|number| world.fork(source, ROOT, &number.to_string()).unwrap()).collect();
@@ -95,7 +92,7 @@ fn unsharing_stays_within_node_memory() {
 
 #[test]
 fn deletions_may_exceed_metadata_limit() {
-    let mut world = fork::world();
+    let mut world = World::new();
     let source = world.wide_directory();
     let fork = world.fork(source, ROOT, "fork").unwrap();
     let inodes = world.namespace.usage().inodes;
@@ -112,7 +109,7 @@ fn deletions_may_exceed_metadata_limit() {
 
 #[test]
 fn partly_unshared_fork_can_be_measured_and_removed() {
-    let mut world = fork::world();
+    let mut world = World::new();
     let source = world.wide_directory();
     let home = world.directory(ROOT, "home");
     let limits = Some(QuotaLimits::default());
@@ -142,7 +139,7 @@ fn partly_unshared_fork_can_be_measured_and_removed() {
 /// that the search does not reach counts as outside the subtree.
 #[test]
 fn search_for_outside_links_is_bounded() {
-    let mut world = fork::world();
+    let mut world = World::new();
     let parent = world.directory(ROOT, "tree");
     let ino = world.create(parent, "file", NewKind::File).unwrap().ino;
     for number in 1..1 << 14 {

@@ -213,8 +213,8 @@ struct Pair {
 
 impl Pair {
     fn new(seed: u64) -> Pair {
-        let real = fork::world();
-        let mut eager = fork::world();
+        let real = World::new();
+        let mut eager = World::new();
         eager.namespace.parts.forks_eagerly = true;
         let random = Random::new(seed);
         Pair {

@@ -312,7 +312,7 @@ fn slices_are_bounded_and_resumable() {
 #[test]
 fn freeing_a_fork_during_the_scan_is_no_error() {
     for slices in 1..12 {
-        let mut world = super::fork::world();
+        let mut world = super::World::new();
         let source = world.directory(ROOT, "source");
         world.create(source, "file", NewKind::File).unwrap();
         for text in ["copy", "other"] {
@@ -327,7 +327,6 @@ fn freeing_a_fork_during_the_scan_is_no_error() {
 #[test]
 fn names_lost_files_in_forks_and_snapshots() {
     let (mut world, file, directory) = world();
-    world.raise_level();
     let deep = world.directory(directory, "deep");
     world.op(Op::Link { ino: file, parent: deep, name: name("f") }).unwrap();
     let snapshot = world.take_snapshot(directory, "s");

@@ -1,15 +1,12 @@
 //! Tests the allocation of inode numbers to sessions that create files locally. A session gets
 //! small *blocks* of numbers or, before protocol level 14, a *range* of 2^32 numbers.
 
-use dfs_proto::level::Level;
-
 use super::*;
 use crate::namespace::ops::inode_allocator::SessionInodeNumbers;
 
 /// A cluster in which sessions take blocks of numbers.
 fn world_with_blocks() -> World {
     let mut world = World::new();
-    world.namespace.header.map.level = Since(Level::new(14));
     world.open(OTHER);
     world
 }
@@ -83,7 +80,8 @@ fn legacy_client_gets_range_with_reservation() {
 /// A client that connects before the protocol level is raised starts with a range.
 #[test]
 fn session_switches_from_range_to_blocks() {
-    let mut world = world_with_blocks();
+    let mut world = World::at_level(12);
+    world.raise_to(14);
     let range = world.namespace.session(SESSION).unwrap().last_inode;
     assert!(range.0 >> 32 > 0);
     assert_eq!(
@@ -91,7 +89,7 @@ fn session_switches_from_range_to_blocks() {
         (InodeBlock::default(), range),
         "at level 14, a session with a range cannot switch to blocks"
     );
-    world.namespace.header.map.level = Since(Level::new(16));
+    world.raise_level();
     let (block, last) = request_numbers(&mut world, SESSION, 10);
     assert_eq!((block.last.0 - block.after.0, last), (10, InodeId(0)));
     let session = world.namespace.session(SESSION).unwrap();
@@ -133,7 +131,7 @@ fn blocks_per_session_are_limited() {
 
 #[test]
 fn high_water_marks_identify_new_inodes_in_ranges() {
-    let mut world = World::new();
+    let mut world = World::at_level(12);
     let old = world.file("old");
     world.open(OTHER);
     let of_ended = world.next_inode(OTHER);

@@ -8,8 +8,7 @@ use dfs_proto::wire::batch::{Coalesced, CoalescedDirectory, NewContent, NewName,
 use super::*;
 
 /// Creates a delegated directory containing `file`, which is also linked as `/other`.
-fn with_two_names() -> (World, InodeId, InodeId) {
-    let mut world = World::new();
+fn with_two_names(mut world: World) -> (World, InodeId, InodeId) {
     let parent = world.directory(ROOT, "own");
     let file = world.create(parent, "file", NewKind::File).unwrap().ino;
     world.op(Op::Link { ino: file, parent: ROOT, name: name("other") }).unwrap();
@@ -19,7 +18,7 @@ fn with_two_names() -> (World, InodeId, InodeId) {
 
 #[test]
 fn changing_hard_link_requires_file_delegation() {
-    let (mut world, parent, file) = with_two_names();
+    let (mut world, parent, file) = with_two_names(World::at_level(12));
     let rename = Change::Rename {
         from_parent: parent,
         from_name: name("file"),
@@ -40,7 +39,7 @@ fn changing_hard_link_requires_file_delegation() {
 
 #[test]
 fn journal_can_only_empty_or_extend_a_file() {
-    let (mut world, _, ino) = with_two_names();
+    let (mut world, _, ino) = with_two_names(World::at_level(12));
     let size = |size| {
         let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
         vec![Change::SetAttributes { ino, set }]
@@ -66,8 +65,7 @@ fn journal_can_only_empty_or_extend_a_file() {
 #[test]
 fn link_and_rename_carry_file_data() {
     for is_link in [true, false] {
-        let (mut world, parent, ino) = with_two_names();
-        world.raise_level();
+        let (mut world, parent, ino) = with_two_names(World::new());
         let new = |text: &str| {
             let bytes = Bytes::from_static(b"bytes");
             vec![Change::Name(Needs(NewName {
@@ -94,8 +92,7 @@ fn link_and_rename_carry_file_data() {
 /// seen success by then, so the journal entry is accepted even with a single replica.
 #[test]
 fn journaled_chunk_needs_only_one_holder() {
-    let (mut world, parent, ino) = with_two_names();
-    world.raise_level();
+    let (mut world, parent, ino) = with_two_names(World::new());
     world.op(Op::AcquireWrite { ino }).unwrap();
     world.op(Op::SetReservation { bytes: 1 << 20, numbers: Since(0) }).unwrap();
     let stored = |receipts: &[u64]| {
@@ -123,7 +120,6 @@ fn journaled_chunk_needs_only_one_holder() {
 fn batch_over_inline_limit_applies_but_reports_no_space() {
     let limits = SpaceLimits { inline_bytes_max: 4, ..SpaceLimits::default() };
     let mut world = World::with_limits(limits);
-    world.raise_level();
     let parent = world.directory(ROOT, "own");
     let ino = world.create(parent, "file", NewKind::File).unwrap().ino;
     world.op(Op::AcquireWrite { ino: parent }).unwrap();
@@ -139,8 +135,7 @@ fn batch_over_inline_limit_applies_but_reports_no_space() {
 
 #[test]
 fn coalesced_entries_require_delegation_and_apply_once() {
-    let (mut world, delegated_dir, _) = with_two_names();
-    world.raise_level();
+    let (mut world, delegated_dir, _) = with_two_names(World::new());
     let coalesced = |ino, last_inode| {
         let directories = vec![CoalescedDirectory { ino, changes: 4, at: Timestamp::default() }];
         vec![Change::Undone(Needs(Coalesced { steps: 6, last_inode, directories }))]

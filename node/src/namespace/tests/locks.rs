@@ -152,7 +152,6 @@ fn locks_are_freed_with_session_or_inode() {
 #[test]
 fn locks_have_a_higher_metadata_limit_than_files() {
     let mut world = World::new();
-    world.raise_level();
     let ino = world.file("f");
     for n in 0..100 {
         world.file(&format!("f{n}"));
@@ -194,7 +193,7 @@ fn raft_snapshot_ignores_concurrent_lock_changes() {
     }
     let hash = world.namespace.state_hash();
     world.namespace.begin_snapshot();
-    let mut loader = SnapshotLoader::new(Level::FIRST);
+    let mut loader = SnapshotLoader::new(Level::OWN);
     // While the Raft snapshot is streamed, change locks both before and after its cursor.
     let mut round = 0;
     while let Some((slice, _)) = world.namespace.next_snapshot_slice(200) {

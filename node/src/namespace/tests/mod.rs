@@ -43,6 +43,7 @@ mod snap_dir;
 mod snapshot_usage;
 mod space;
 mod staging;
+mod upgrades;
 mod xattrs;
 
 pub(crate) const SESSION: SessionId = SessionId(7);
@@ -54,6 +55,20 @@ const SLOT: u64 = limits::SLOT_BYTES;
 /// the intermediate states. The recordings in `tests/frozen/` depend on this divisor.
 fn with_small_budget(namespace: Namespace) -> Namespace {
     Namespace { budget_divisor: 40, ..namespace }
+}
+
+fn take_snapshot(namespace: &mut Namespace) -> Vec<u8> {
+    namespace.begin_snapshot();
+    let slices = std::iter::from_fn(|| namespace.next_snapshot_slice(1 << 16));
+    let bytes = slices.flat_map(|(slice, _)| slice).collect();
+    namespace.end_snapshot();
+    bytes
+}
+
+fn load_snapshot(level: Level, bytes: &[u8]) -> Namespace {
+    let mut loader = SnapshotLoader::new(level);
+    loader.push(bytes).expect("valid rows");
+    with_small_budget(loader.finish().expect("a whole snapshot"))
 }
 
 impl Namespace {
@@ -103,16 +118,30 @@ fn name(text: &str) -> Name {
 }
 
 impl World {
+    /// A cluster at the newest protocol level.
     pub fn new() -> World {
         World::with_limits(SpaceLimits::default())
     }
 
     fn with_limits(limits: SpaceLimits) -> World {
+        World::start(limits, Level::OWN)
+    }
+
+    /// A cluster of an earlier release, to test its rules or what an upgrade makes of its state.
+    pub fn at_level(level: u16) -> World {
+        World::start(SpaceLimits::default(), Level::new(level))
+    }
+
+    fn start(limits: SpaceLimits, level: Level) -> World {
         let namespace = with_small_budget(Namespace::new(limits));
         let mut world = World { namespace, log: Vec::new(), limits, number: 0, last_request: None };
         let cluster = ClusterId(9);
         let replicas = 2;
         world.apply(Command::CreateCluster { cluster, replicas, awaited: Vec::new() }).unwrap();
+        if level > Level::FIRST {
+            world.raise_to(level.number());
+        }
+
         (1..=2).for_each(|node| world.join(node));
         world.open(SESSION);
         world
@@ -123,7 +152,7 @@ impl World {
         let entry = LogEntry {
             time: Timestamp { seconds: index as i64, nanos: 5 },
             command,
-            ..LogEntry::empty()
+            level: self.namespace.level(),
         };
         let outcome = self.apply_after_panic(index, &entry);
         self.log.push((index, entry));
@@ -203,7 +232,11 @@ impl World {
 
     /// Raises the cluster to the newest protocol level.
     pub fn raise_level(&mut self) {
-        let raise = Raise { level: Level::OWN, epoch: self.namespace.map().epoch };
+        self.raise_to(Level::OWN.number());
+    }
+
+    fn raise_to(&mut self, level: u16) {
+        let raise = Raise { level: Level::new(level), epoch: self.namespace.map().epoch };
         self.apply(Command::Raise(Needs(raise))).unwrap();
     }
 
@@ -211,9 +244,28 @@ impl World {
         self.apply(Command::OpenSession { session, is_caching: true }).unwrap();
     }
 
-    /// The next inode number that the session may use.
-    pub fn next_inode(&self, session: SessionId) -> InodeId {
-        InodeId(self.namespace.session(session).unwrap().last_inode.0 + 1)
+    /// The next inode number that the session may use. It takes a block of them if necessary.
+    pub fn next_inode(&mut self, session: SessionId) -> InodeId {
+        let state = self.namespace.session(session).unwrap();
+        let (last, bytes) = (state.last_inode, state.reserved);
+        if let Some(block) = state.blocks.0.iter().find(|block| block.last > last) {
+            return InodeId(block.after.max(last).0 + 1);
+        }
+
+        match self.op_of(session, Op::SetReservation { bytes, numbers: Since(10) }) {
+            Ok(OpReply::Reserved { block, .. }) => InodeId(block.0.after.max(last).0 + 1),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Writes single bytes, `stride` apart from `offset` on, until the slot must be compacted.
+    /// Returns their number.
+    fn fragment(&mut self, ino: InodeId, offset: u64, stride: u64) -> u64 {
+        let count = limits::COMPACTED_EXTENTS_MAX as u64 + 1;
+        for index in 0..count {
+            self.write(ino, WriteAt::Offset(offset + index * stride), b"x").unwrap();
+        }
+        count
     }
 
     /// Announces a replica of the chunk on the node.

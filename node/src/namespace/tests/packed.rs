@@ -2,16 +2,11 @@
 //! from protocol level 17 on for the immutable files that forks share, and from level 25 on for
 //! all.
 
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Needs;
 
 use super::*;
 
 const FILES: u64 = 100;
-
-fn raise(world: &mut World, level: u16) {
-    let raise = Raise { level: Level::new(level), epoch: world.namespace.map().epoch };
-    world.apply(Command::Raise(Needs(raise))).unwrap();
-}
 
 /// Creates a directory of 100-byte files.
 fn small_files(world: &mut World) -> InodeId {
@@ -39,8 +34,7 @@ fn assert_same_files(world: &World, source: InodeId, fork: InodeId) {
 #[test]
 fn packing_halves_charged_memory() {
     let percent = |level| {
-        let mut world = World::new();
-        raise(&mut world, level);
+        let mut world = World::at_level(level);
         let charge = |world: &World| world.namespace.usage().namespace_bytes;
         let empty = charge(&world);
         let source = small_files(&mut world);
@@ -56,14 +50,13 @@ fn packing_halves_charged_memory() {
 
 #[test]
 fn existing_files_are_charged_less_once_the_level_is_raised() {
-    let mut world = World::new();
-    raise(&mut world, 24);
+    let mut world = World::at_level(24);
     let empty = world.namespace.usage().namespace_bytes;
     small_files(&mut world);
     let per_file = |world: &World| (world.namespace.usage().namespace_bytes - empty) / FILES - 100;
     assert!(per_file(&world) > 540, "{}", per_file(&world));
     let hash = world.namespace.tables_hash();
-    raise(&mut world, 25);
+    world.raise_to(25);
     assert!(per_file(&world) <= 300, "{}", per_file(&world));
     assert_eq!(world.namespace.tables_hash(), hash);
     world.namespace.check_invariants();
@@ -72,7 +65,6 @@ fn existing_files_are_charged_less_once_the_level_is_raised() {
 #[test]
 fn file_is_unpacked_and_packed_again_as_its_fields_change() {
     let mut world = World::new();
-    world.raise_level();
     let file = world.file("file");
     world.op(Op::Link { ino: file, parent: ROOT, name: name("link") }).unwrap();
     let mut discount_at = |seconds| {
@@ -89,7 +81,7 @@ fn file_is_unpacked_and_packed_again_as_its_fields_change() {
 
 #[test]
 fn defragmenting_changes_nothing() {
-    let mut world = fork::world();
+    let mut world = World::new();
     let source = small_files(&mut world);
     let fork = world.fork(source, ROOT, "copy").unwrap();
     let records = |world: &World| world.namespace.store.records().collect::<Vec<_>>();
@@ -101,12 +93,11 @@ fn defragmenting_changes_nothing() {
 
 #[test]
 fn fork_resumes_across_level_change() {
-    let mut world = World::new();
-    raise(&mut world, 16);
+    let mut world = World::at_level(16);
     let source = small_files(&mut world);
     let fork = Op::Fork(Needs(Fork::new(source, (ROOT, name("copy")), None)));
     assert_eq!(world.op_once(fork), Err(Status::Unfinished));
-    raise(&mut world, 17);
+    world.raise_to(17);
     let fork = world.fork(source, ROOT, "copy").unwrap();
     assert_same_files(&world, source, fork);
     world.remove_tree(ROOT, "source").unwrap();
@@ -117,7 +108,7 @@ fn fork_resumes_across_level_change() {
 
 #[test]
 fn unpackable_files_are_forked_intact() {
-    let mut world = fork::world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     for seconds in [-1, 0, u32::MAX.into(), 1 << 32] {
         let file = world.create(source, &format!("at {seconds}"), NewKind::File).unwrap().ino;

@@ -10,13 +10,6 @@ fn hash_of(content: u8) -> ChunkHash {
     ChunkHash::of(&[content])
 }
 
-fn world_at(level: u16) -> World {
-    let mut world = World::new();
-    let raise = Raise { level: Level::new(level), epoch: world.namespace.map().epoch };
-    world.apply(Command::Raise(Needs(raise))).unwrap();
-    world
-}
-
 /// Fills the file's first slot with a chunk.
 fn fill(world: &mut World, ino: InodeId, content: u8) {
     let upload = claim(content, world.number + 1, &[1, 2]);
@@ -53,17 +46,13 @@ fn audit(world: &mut World, content: u8) {
 
 /// Replaces the namespace by one that was loaded from its Raft snapshot.
 fn reload(world: &mut World) {
-    let mut loader = SnapshotLoader::new(world.namespace.level());
-    world.namespace.begin_snapshot();
-    while let Some((slice, _)) = world.namespace.next_snapshot_slice(1 << 20) {
-        loader.push(&slice).unwrap();
-    }
-    world.namespace = with_small_budget(loader.finish().unwrap());
+    let bytes = take_snapshot(&mut world.namespace);
+    world.namespace = load_snapshot(world.namespace.level(), &bytes);
 }
 
 #[test]
 fn saving_returns_with_the_last_preallocated_reference() {
-    let mut world = world_at(26);
+    let mut world = World::new();
     let files = ["a", "b", "c"].map(|name| world.file(name));
     files.iter().for_each(|ino| fill(&mut world, *ino, 1));
     let full = world.namespace.usage().charged_bytes;
@@ -85,7 +74,7 @@ fn saving_returns_with_the_last_preallocated_reference() {
 
 #[test]
 fn saving_lost_at_level_25_returns_after_the_upgrade() {
-    let mut world = world_at(25);
+    let mut world = World::at_level(25);
     let [original, copy] = ["original", "copy"].map(|name| world.file(name));
     fill(&mut world, original, 1);
     fill(&mut world, copy, 1);
@@ -115,7 +104,7 @@ fn savings_match_model() {
     for seed in seeds(0..40) {
         let _replay = Replay("namespace::tests::preallocated_chunks::savings", seed);
         let mut random = Random::new(seed);
-        let mut world = world_at(25);
+        let mut world = World::at_level(25);
         let inos = ["a", "b", "c", "d"].map(|name| world.file(name));
         let mut files = [ModelFile::default(); 4];
         let upgrade_step = random.below(STEPS / 2);

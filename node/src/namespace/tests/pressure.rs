@@ -18,7 +18,6 @@ fn new_replica_replaces_a_shedding_one_unless_that_costs_a_zone() {
         let member = Member { zone: zone(node).into(), ..member(node, node as u16) };
         world.apply(Command::SetMember(member)).unwrap();
     }
-    world.raise_level();
     let ino = world.file("a");
     let map = world.namespace.map();
     let order = placement::order(map, placement::group_in(map, &upload(1, 1).0));
@@ -43,7 +42,6 @@ fn new_replica_replaces_a_shedding_one_unless_that_costs_a_zone() {
 #[test]
 fn pressure_stops_growth_but_not_deletions_or_locks() {
     let mut world = World::new();
-    world.raise_level();
     let ino = world.file("kept");
     for (key, pressure) in [(1, MemoryPressure::Critical), (2, MemoryPressure::Stuck)] {
         world.file("old");

@@ -6,7 +6,6 @@ use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::namespace::RemoveTree;
 use dfs_proto::wire::quota::{AdjustCredit, QuotaLimits, QuotaUsage};
 
-use super::fork::world;
 use super::*;
 
 /// Creates a directory with a quota of this many blocks, and a file of one page in it.
@@ -50,7 +49,7 @@ fn request(world: &mut World, session: SessionId, quota: InodeId, keep: u64) -> 
 
 #[test]
 fn credit_is_a_share_of_what_is_left() {
-    let mut world = world();
+    let mut world = World::new();
     world.open(OTHER);
     let (top, file) = limited(&mut world, 72);
     assert!(!world.namespace.quota_allows_delegation(SESSION, file), "it may be an older mount");
@@ -72,7 +71,7 @@ fn credit_is_a_share_of_what_is_left() {
 
 #[test]
 fn metadata_counts_in_forks_too() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, _) = limited(&mut world, 40);
     let source = world.directory(top, "source");
     let below = world.directory(source, "below");
@@ -92,7 +91,7 @@ fn metadata_counts_in_forks_too() {
 
 #[test]
 fn snapshots_of_confined_root_count() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, _) = limited(&mut world, 16);
     snapshot(&mut world, top, "first", Some(CONFINED_ROOT)).unwrap();
     assert_eq!(
@@ -104,7 +103,7 @@ fn snapshots_of_confined_root_count() {
 
 #[test]
 fn only_snapshots_of_users_count() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, _) = limited(&mut world, 16);
     let snap_dir = snapshot(&mut world, top, "first", Some(10)).unwrap();
     assert_eq!(snapshot(&mut world, top, "second", Some(10)), Err(Status::QuotaExceeded));
@@ -120,7 +119,7 @@ fn only_snapshots_of_users_count() {
 
 #[test]
 fn restored_snapshot_counts_once() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, _) = limited(&mut world, 16);
     let below = world.directory(top, "below");
     world.rename((top, "file"), (below, "file"), RenameMode::NoReplace).unwrap();
@@ -131,7 +130,7 @@ fn restored_snapshot_counts_once() {
 
 #[test]
 fn open_file_of_removed_subtree_counts() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, file) = limited(&mut world, 8);
     let below = world.directory(top, "below");
     world.rename((top, "file"), (below, "file"), RenameMode::NoReplace).unwrap();
@@ -146,9 +145,7 @@ fn open_file_of_removed_subtree_counts() {
 
 #[test]
 fn charges_begin_with_the_upgrade() {
-    let mut world = World::new();
-    let raise = Raise { level: Level::new(23), epoch: world.namespace.map().epoch };
-    world.apply(Command::Raise(Needs(raise))).unwrap();
+    let mut world = World::at_level(23);
     let (top, file) = limited(&mut world, 16);
     label(&mut world, file, 100).unwrap();
     let snap_dir = snapshot(&mut world, top, "old", Some(10)).unwrap();
@@ -166,7 +163,7 @@ fn charges_begin_with_the_upgrade() {
 /// only root may remove another subtree. Also tests `quota_charges::ORPHANS_SEARCHED_MAX`.
 #[test]
 fn pinned_tree_restricts_removals_by_users() {
-    let mut world = world();
+    let mut world = World::new();
     let older: Vec<String> = (0..1 << 14).map(|number| number.to_string()).collect();
     older.iter().for_each(|text| _ = world.file(text));
     let (top, file) = limited(&mut world, 40);
@@ -193,7 +190,7 @@ fn pinned_tree_restricts_removals_by_users() {
 
 #[test]
 fn change_does_not_hide_pinned_tree() {
-    let mut world = world();
+    let mut world = World::new();
     let (top, file) = limited(&mut world, 40);
     let tree = world.directory(top, "tree");
     let below = world.directory(tree, "below");
@@ -216,7 +213,7 @@ fn waste_is_found_wherever_the_quota_counts() {
         assert_eq!(stepwise, at_once);
         at_once.unwrap()
     };
-    let mut world = world();
+    let mut world = World::new();
     let (top, _) = limited(&mut world, 1000);
     let tree = world.directory(top, "tree");
     let file = world.create(tree, "file", NewKind::File).unwrap().ino;

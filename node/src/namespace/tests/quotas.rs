@@ -4,7 +4,6 @@ use dfs_proto::level::Needs;
 use dfs_proto::wire::batch::NewName;
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 
-use super::fork::world;
 use super::*;
 use crate::namespace::tables::DIRECTORIES_MAX;
 
@@ -47,7 +46,7 @@ fn unlimited() -> Option<QuotaLimits> {
 
 #[test]
 fn quota_tracks_entries_and_blocks() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     let below = world.directory(quota_dir, "below");
     let file = world.file_of(below, "file", 3);
@@ -83,7 +82,7 @@ fn quota_tracks_entries_and_blocks() {
 
 #[test]
 fn forks_count_in_full_and_snapshots_are_exempt() {
-    let mut world = world();
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let quota_dir = world.directory(ROOT, "top");
     let below = world.directory(source, "below");
@@ -129,7 +128,7 @@ fn forks_count_in_full_and_snapshots_are_exempt() {
 
 #[test]
 fn rename_transfers_usage_and_quotas_do_not_nest() {
-    let mut world = world();
+    let mut world = World::new();
     let [one, two] = ["one", "two"].map(|text| world.directory(ROOT, text));
     let below = world.directory(one, "below");
     world.set_quota(one, unlimited()).unwrap();
@@ -176,7 +175,7 @@ fn rename_transfers_usage_and_quotas_do_not_nest() {
 
 #[test]
 fn non_root_manages_only_own_quotas() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top"); // Owned by user 10.
     let mut set =
         |user, limits| world.op(Op::SetQuota(Needs(SetQuota { ino: quota_dir, limits, user })));
@@ -195,7 +194,7 @@ fn non_root_manages_only_own_quotas() {
 
 #[test]
 fn rename_into_snap_dir_never_returns_exdev() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     let fork = world.directory(quota_dir, "fork");
     let file = world.file_of(fork, "file", 1);
@@ -216,7 +215,7 @@ fn rename_into_snap_dir_never_returns_exdev() {
 
 #[test]
 fn cross_quota_rename_with_delegation_fails_before_measuring() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     world.set_quota(quota_dir, unlimited()).unwrap();
     let out = world.directory(quota_dir, "out");
@@ -231,7 +230,7 @@ fn cross_quota_rename_with_delegation_fails_before_measuring() {
 
 #[test]
 fn usage_overflow_saturates() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     world.set_quota(quota_dir, unlimited()).unwrap();
     world.namespace.store.change_quota_usage(quota_dir, |counted| counted.blocks = u64::MAX - 1);
@@ -243,7 +242,7 @@ fn usage_overflow_saturates() {
 
 #[test]
 fn new_directory_has_quota_flag() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     world.set_quota(quota_dir, unlimited()).unwrap();
     let new_inode = world.create(quota_dir, "new", NewKind::Directory).unwrap();
@@ -252,7 +251,7 @@ fn new_directory_has_quota_flag() {
 
 #[test]
 fn delegation_follows_inode_into_quota() {
-    let mut world = world();
+    let mut world = World::new();
     let [quota_dir, other] = ["top", "other"].map(|text| world.directory(ROOT, text));
     world.set_quota(quota_dir, unlimited()).unwrap();
     let [linked, exchanged] = ["linked", "exchanged"].map(|text| world.file_of(other, text, 1));
@@ -286,7 +285,7 @@ fn delegation_follows_inode_into_quota() {
 
 #[test]
 fn heavily_linked_file_is_not_delegated_while_quotas_exist() {
-    let mut world = world();
+    let mut world = World::new();
     let file = world.file_of(ROOT, "file", 1);
     for at in 0..DIRECTORIES_MAX {
         let parent = world.directory(ROOT, &format!("directory-{at}"));
@@ -304,7 +303,7 @@ fn limits(bytes: u64, files: u64) -> Option<QuotaLimits> {
 
 #[test]
 fn quota_is_enforced_and_freed_immediately() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     let outside = world.file_of(ROOT, "outside", 5);
     world.set_quota(quota_dir, limits(4 * 4096, 3)).unwrap();
@@ -352,7 +351,7 @@ fn quota_is_enforced_and_freed_immediately() {
 #[test]
 fn write_delegation_requires_quota_headroom() {
     const MIB: u64 = 1 << 20;
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     let file = world.create(quota_dir, "file", NewKind::File).unwrap().ino;
     let acquire = |world: &mut World, ino| match world.op(Op::AcquireWrite { ino }) {
@@ -403,7 +402,7 @@ fn write_delegation_requires_quota_headroom() {
 
 #[test]
 fn unlinked_file_counts_again_if_it_grows() {
-    let mut world = world();
+    let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top");
     let limits = QuotaLimits { bytes: Some(4 * 4096), files: None };
     world.set_quota(quota_dir, Some(limits)).unwrap();

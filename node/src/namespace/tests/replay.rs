@@ -2,9 +2,11 @@
 //! and state, because nodes of different releases apply the same log.
 //!
 //! The recordings are in `tests/frozen/`. `LEVEL.logs` is encoded at that protocol level; the older
-//! `NAME.entries` files use only the first level. Before each release, run the command below. It
-//! records the logs of the other namespace tests and messages of every kind
-//! (`tests/fuzz/recorded.rs`), and never overwrites a recording.
+//! `NAME.entries` files use only the first level. From level 31 on, each log starts from a Raft
+//! snapshot at its level, so that replaying it needs none of the earlier rules.
+//!
+//! Before each release, run the command below. It records the logs of the other namespace tests and
+//! messages of every kind (`tests/fuzz/recorded.rs`), and never overwrites a recording.
 //!
 //!     DFS_RECORD=LEVEL cargo test -p dfs -p dfs-node --lib --test fuzz record_
 
@@ -13,7 +15,8 @@ use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use dfs_proto::level::Level;
+use bytes::Bytes;
+use dfs_proto::level::{Level, Since};
 use dfs_proto::status::Status;
 use dfs_proto::wire::codec;
 use dfs_proto::wire::namespace::OpReply;
@@ -32,7 +35,7 @@ const ENTRY_BYTES_MAX: usize = 500;
 /// Environment variable with the file to which tests append their logs during recording.
 const RUNS: &str = "DFS_RUNS";
 
-/// One recorded log, starting from an empty namespace.
+/// One recorded log.
 #[derive(Serialize, Deserialize)]
 struct RecordedLog {
     /// The test that produced the log.
@@ -41,6 +44,19 @@ struct RecordedLog {
     steps: Vec<RecordedEntry>,
     /// Length and hash of a Raft snapshot of the final state.
     snapshot: (u64, u64),
+    /// A Raft snapshot of the initial state. Without one, the namespace is empty.
+    start: Since<31, Bytes>,
+}
+
+impl RecordedLog {
+    fn initial_state(&self) -> Namespace {
+        if self.start.0.is_empty() {
+            return super::with_small_budget(Namespace::new(self.limits));
+        }
+        let namespace = super::load_snapshot(Level::present(), &self.start.0);
+        assert_eq!(namespace.level(), Level::present());
+        namespace
+    }
 }
 
 /// An encoded log entry and its recorded results.
@@ -49,6 +65,7 @@ struct RecordedEntry {
     #[serde(with = "serde_bytes")]
     entry: Vec<u8>,
     result: Hashes,
+    level: Since<31, Level>,
 }
 
 /// Hashes of an entry's results. Two bytes each are enough, because a regression affects many
@@ -95,9 +112,10 @@ struct Applied {
     result: Hashes,
 }
 
-fn apply(namespace: &mut Namespace, bytes: &[u8]) -> Applied {
-    let entry: LogEntry = codec::decode(bytes, RECORDING_BYTES_MAX).expect("a valid entry");
-    assert_eq!(encode(&entry), bytes, "the encoding of an entry changed: {entry:?}");
+fn apply(namespace: &mut Namespace, step: &RecordedEntry) -> Applied {
+    let entry = codec::decode(&step.entry, RECORDING_BYTES_MAX).expect("a valid entry");
+    let entry = LogEntry { level: step.level.0, ..entry };
+    assert_eq!(encode(&entry), step.entry, "the encoding of an entry changed: {entry:?}");
     let reply = namespace.apply(namespace.applied() + 1, &entry);
     let effects = namespace.drain_effects();
     let usage = namespace.usage();
@@ -121,15 +139,9 @@ fn apply(namespace: &mut Namespace, bytes: &[u8]) -> Applied {
 
 /// Returns the length and hash of a Raft snapshot, and checks that it loads.
 fn snapshot(namespace: &mut Namespace) -> (u64, u64) {
-    namespace.begin_snapshot();
-    let mut bytes = Vec::new();
-    let mut loader = SnapshotLoader::new(namespace.level());
-    while let Some((slice, _)) = namespace.next_snapshot_slice(1 << 16) {
-        loader.push(&slice).expect("a valid slice");
-        bytes.extend(slice);
-    }
-    namespace.end_snapshot();
-    assert_eq!(loader.finish().expect("a whole snapshot").state_hash(), namespace.state_hash());
+    let bytes = super::take_snapshot(namespace);
+    let loaded = super::load_snapshot(namespace.level(), &bytes);
+    assert_eq!(loaded.state_hash(), namespace.state_hash());
     (bytes.len() as u64, hash(&bytes))
 }
 
@@ -192,10 +204,10 @@ fn replay(recording: &str, bytes: &[u8]) -> usize {
     let location_to_print = std::env::var("DFS_ENTRY").ok();
     let runs: Vec<RecordedLog> = codec::decode(bytes, RECORDING_BYTES_MAX).expect("a recording");
     for (number, run) in runs.iter().enumerate() {
-        let mut namespace = super::with_small_budget(Namespace::new(run.limits));
+        let mut namespace = run.initial_state();
         for (index, step) in (1..).zip(&run.steps) {
             let location = format!("{recording}.{number}.{index}");
-            let applied = apply(&mut namespace, &step.entry);
+            let applied = apply(&mut namespace, step);
             if location_to_print.as_ref() == Some(&location) {
                 println!("{}", applied.text());
             }
@@ -259,15 +271,25 @@ fn kind(entry: &[u8]) -> (u8, Option<u8>, Option<u8>) {
 pub(super) fn offer(limits: SpaceLimits, log: &[(u64, LogEntry)]) {
     let Some(path) = std::env::var_os(RUNS) else { return };
     let test = std::thread::current().name().unwrap_or_default().to_string();
-    let is_random = ["::model::", "arbitrary_commands", "fork_differential"]
+    let is_random = ["::model::", "arbitrary_commands", "fork_differential", "::upgrades::"]
         .iter()
         .any(|word| test.contains(word));
     let entries_max = if is_random { RANDOM_ENTRIES_MAX } else { ENTRIES_MAX };
-    let mut run = RecordedLog { test, limits, steps: Vec::new(), snapshot: (0, 0) };
+
+    let mut namespace = super::with_small_budget(Namespace::new(limits));
+    let mut log = log.iter().map(|(_, entry)| entry);
+    while namespace.level() < Level::OWN {
+        let Some(entry) = log.next() else { return };
+        let _ = namespace.apply(namespace.applied() + 1, entry);
+    }
+    let start = Since(super::take_snapshot(&mut namespace).into());
+
+    let mut run = RecordedLog { test, limits, steps: Vec::new(), snapshot: (0, 0), start };
     let mut of_kind = BTreeMap::<_, usize>::new();
     // A leader's first entry is a no-op.
     let noop = LogEntry::empty();
-    for entry in [&noop].into_iter().chain(log.iter().map(|(_, entry)| entry)) {
+    for entry in [&noop].into_iter().chain(log) {
+        let level = Since(entry.level);
         let entry = Level::OWN.in_cluster(|| encode(entry));
         let count = of_kind.entry(kind(&entry)).or_default();
         *count += 1;
@@ -275,7 +297,7 @@ pub(super) fn offer(limits: SpaceLimits, log: &[(u64, LogEntry)]) {
             && compress(&entry).len() <= ENTRY_BYTES_MAX
             && run.steps.len() < entries_max
         {
-            run.steps.push(RecordedEntry { entry, result: Hashes::default() });
+            run.steps.push(RecordedEntry { entry, result: Hashes::default(), level });
         }
     }
     let mut file = OpenOptions::new().append(true).open(path).expect("the recorder's file");
@@ -321,9 +343,9 @@ fn record() {
     let mut runs = Vec::new();
     let mut statuses = BTreeSet::new();
     for (_, mut run) in best.into_values() {
-        let mut namespace = super::with_small_budget(Namespace::new(run.limits));
+        let mut namespace = run.initial_state();
         for step in &mut run.steps {
-            let applied = apply(&mut namespace, &step.entry);
+            let applied = apply(&mut namespace, step);
             step.result = applied.result;
             statuses.extend(applied.reply.err());
         }

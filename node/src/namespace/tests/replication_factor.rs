@@ -15,7 +15,6 @@ fn attribute() -> XattrName {
 fn world() -> (World, [InodeId; 2]) {
     let mut world = World::new();
     (3..=4).for_each(|node| world.join(node));
-    world.raise_level();
     let directories = [("one", "1"), ("three", "3")].map(|(text, value)| {
         let directory = world.directory(ROOT, text);
         world.set_replicas(directory, value).unwrap();
@@ -25,7 +24,11 @@ fn world() -> (World, [InodeId; 2]) {
 }
 
 impl World {
-    fn set_replicas(&mut self, ino: InodeId, value: &'static str) -> Result<OpReply, Status> {
+    pub(super) fn set_replicas(
+        &mut self,
+        ino: InodeId,
+        value: &'static str,
+    ) -> Result<OpReply, Status> {
         let name = attribute();
         let value = value.into();
         let condition = XattrCondition::default();
@@ -92,7 +95,7 @@ fn replication_factor_is_inherited_at_creation() {
 
 #[test]
 fn older_levels_store_attribute_as_plain_xattr() {
-    let mut world = World::new();
+    let mut world = World::at_level(12);
     world.set_replicas(ROOT, "many").unwrap();
     let file = world.file("file");
     assert_eq!((world.replicas(ROOT), world.replicas(file)), (Some("many".into()), None));

@@ -8,7 +8,6 @@ use super::*;
 #[test]
 fn exemptions_need_roots_staging_directory_and_nothing_else() {
     let mut world = World::new();
-    world.raise_level();
     let staging = world.directory(ROOT, ".dfs-restore");
     let mut created = |op| world.op(op).unwrap().attributes().unwrap().ino;
     let snapshots = created(Op::OpenSnapshots(Needs(staging)));
@@ -36,7 +35,6 @@ fn exemptions_need_roots_staging_directory_and_nothing_else() {
 fn a_panic_rolls_back_what_the_header_records_for_saves() {
     const SAVER: SessionId = SessionId(77);
     let mut world = World::new();
-    world.raise_level();
     let savers = vec![member(1, 1).address];
     let state = SavesState { version: 1, savers, ..SavesState::default() };
     world.apply(Command::SetSaves(Needs(state))).unwrap();

@@ -183,7 +183,6 @@ fn extreme_request_numbers_leak_no_outcomes() {
 #[test]
 fn suspension_lasts_until_the_client_knows_of_every_revocation() {
     let mut world = World::new();
-    world.raise_level();
     let files = ["a", "b"].map(|name| world.file(name));
     files.iter().for_each(|&ino| _ = world.op(Op::AcquireWrite { ino }).unwrap());
     let [first, second] = files.map(|ino| {

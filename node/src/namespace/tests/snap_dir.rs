@@ -5,13 +5,6 @@ use dfs_test_support::posix::acl_with_user;
 
 use super::*;
 
-fn old_world() -> World {
-    let mut world = World::new();
-    let raise = Raise { level: Level::new(23), epoch: world.namespace.map().epoch };
-    world.apply(Command::Raise(Needs(raise))).unwrap();
-    world
-}
-
 fn open_snap_dir(world: &mut World, directory: InodeId) -> InodeId {
     world.op(Op::OpenSnapshots(Needs(directory))).unwrap().attributes().unwrap().ino
 }
@@ -22,7 +15,7 @@ fn is_delegated(world: &mut World, ino: InodeId) -> bool {
 
 #[test]
 fn level_23_admits_directories_and_drops_empty_snap_dir() {
-    let mut world = old_world();
+    let mut world = World::at_level(23);
     let source = world.directory(ROOT, "source");
     let other = world.directory(ROOT, "other");
     world.create(source, "file", NewKind::File).unwrap();
@@ -57,7 +50,7 @@ fn level_23_admits_directories_and_drops_empty_snap_dir() {
 
 #[test]
 fn only_snapshots_can_be_moved_into_snap_dir() {
-    let mut world = fork::world();
+    let mut world = World::new();
     let [source, other] = ["source", "other"].map(|name| world.directory(ROOT, name));
     let [first, second] = [source, other].map(|ino| open_snap_dir(&mut world, ino));
     world.fork(source, first, "s").unwrap();
@@ -76,7 +69,7 @@ fn only_snapshots_can_be_moved_into_snap_dir() {
 
 #[test]
 fn snap_dir_outlives_its_last_snapshot() {
-    let mut world = old_world();
+    let mut world = World::at_level(23);
     let [used, unused] = ["used", "unused"].map(|name| world.directory(ROOT, name));
     let [snap_dir, _] = [used, unused].map(|ino| open_snap_dir(&mut world, ino));
     world.fork(used, snap_dir, "s").unwrap();
@@ -90,7 +83,7 @@ fn snap_dir_outlives_its_last_snapshot() {
 
 #[test]
 fn inodes_are_flagged_from_the_upgrade_until_promotion() {
-    let mut world = old_world();
+    let mut world = World::at_level(23);
     let source = world.directory(ROOT, "source");
     let below = world.directory(source, "below");
     world.create(below, "file", NewKind::File).unwrap();
@@ -111,7 +104,7 @@ fn inodes_are_flagged_from_the_upgrade_until_promotion() {
 
 #[test]
 fn snap_dir_follows_the_acl_without_granting_writes() {
-    let mut world = old_world();
+    let mut world = World::at_level(23);
     let ino = world.directory(ROOT, "source");
     let name = XattrName::new(ACCESS_ACL).unwrap();
     let grant = |user| Op::SetXattr {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use dfs_proto::random::Random;
 use dfs_proto::wire::snapshots::{Comparison, SNAPSHOT_BATCH_MAX};
 
-use super::fork::world;
 use super::*;
 
 /// For each snapshot, the number of 512-byte blocks that it does not share with directory `live`.
@@ -30,7 +29,7 @@ fn retained(world: &World, snapshots: &[InodeId], live: InodeId) -> Vec<i64> {
 fn retained_blocks_match_a_model() {
     for seed in dfs_test_support::seeds(0..10) {
         let mut random = Random::new(seed);
-        let mut world = world();
+        let mut world = World::new();
         let top = world.directory(ROOT, "top");
         // The step that last wrote each page, by directory, file and offset.
         let mut pages = BTreeMap::new();
@@ -71,7 +70,7 @@ fn retained_blocks_match_a_model() {
 /// The directory is large enough to exceed the limits `usage::CHILDREN_MAX` and `usage::WORK_MAX`.
 #[test]
 fn large_directory_takes_several_queries() {
-    let mut world = world();
+    let mut world = World::new();
     let top = world.directory(ROOT, "top");
     for index in 0..1500 {
         let ino = world.create(top, &index.to_string(), NewKind::File).unwrap().ino;

@@ -283,6 +283,7 @@ fn commit_cannot_use_other_sessions_reservations() {
 fn reserved_journal_entries_always_apply() {
     let mut world =
         World::with_limits(SpaceLimits { namespace_bytes_max: 20_000, ..SpaceLimits::default() });
+    let first = world.next_inode(SESSION);
     let parent = world.directory(ROOT, "d");
     world.op(Op::AcquireWrite { ino: parent }).unwrap();
     assert_eq!(world.reserve_for_session(10_000), 10_000);
@@ -294,7 +295,6 @@ fn reserved_journal_entries_always_apply() {
     );
     // Now a node has less memory, so there is no space for chunks either.
     world.apply(Command::SetMember(Member { memory: 1, ..member(2, 2) })).unwrap();
-    let first = world.next_inode(SESSION);
     let create = |number: u64| Change::Create {
         ino: InodeId(first.0 + number),
         parent,
@@ -372,13 +372,13 @@ fn overwrite_succeeds_at_metadata_limit() {
 /// Changes to existing files may exceed the metadata limit. But every one-byte hole or write adds
 /// an extent, so without a second limit one client could exhaust the memory of all nodes.
 #[test]
-fn fragmentation_is_capped_at_twice_metadata_limit() {
+fn fragmentation_exceeds_metadata_limit_by_at_most_half() {
     let limits = SpaceLimits { namespace_bytes_max: 10_000, ..SpaceLimits::default() };
     let mut world = World::with_limits(limits);
     let ino = world.file("a");
     let assert_bounded = |world: &World| {
         let used = world.namespace.usage().namespace_bytes;
-        assert!((19_000..21_000).contains(&used), "{used} bytes");
+        assert!((14_000..16_000).contains(&used), "{used} bytes");
     };
     world.write_chunk(ino, 0, large(1)).unwrap();
     let punch = |world: &mut World, at: u64, length| {
@@ -438,9 +438,7 @@ fn large_fallocate_fails_early_or_runs_in_parts() {
 fn punch_stops_before_fragmented_slot() {
     let mut world = World::new();
     let ino = world.file("a");
-    for index in 0..limits::SLOT_EXTENTS_MAX as u64 {
-        world.write(ino, WriteAt::Offset(5 * SLOT + 100 + index * 100), b"x").unwrap();
-    }
+    world.fragment(ino, 5 * SLOT + 100, 100);
     assert_eq!(world.allocate(ino, 10, 5 * SLOT + 50, AllocateMode::Punch), Ok(5 * SLOT - 10));
     assert_eq!(world.allocate(ino, 5 * SLOT, 60, AllocateMode::Punch), Err(Status::Busy));
     world.namespace.check_invariants();
@@ -645,7 +643,7 @@ fn compaction_fails_if_too_many_extents_remain() {
 fn fragmented_slot_is_sealed_while_it_can_be_compacted() {
     let overwrite = |world: &mut World, ino| world.write(ino, WriteAt::Offset(2000), b"y").err();
     let sealed = || {
-        let mut world = World::new();
+        let mut world = World::at_level(28);
         let ino = world.file("a");
         world.write_chunk(ino, 0, large(1)).unwrap();
         for at in 1..=limits::COMPACTED_EXTENTS_MAX as u64 / 2 {
@@ -771,18 +769,17 @@ fn copy_rejects_overlap_and_respects_limits() {
     assert_eq!(world.copy((from, 0), (to, limits::FILE_BYTES_MAX), 1), Err(Status::FileTooLarge));
     // The target's slot is at its extent limit. It must be compacted first, unless the copy
     // replaces all extents.
-    for index in 0..limits::SLOT_EXTENTS_MAX as u64 {
-        world.write(to, WriteAt::Offset(index * 100), b"x").unwrap();
-    }
+    world.fragment(to, 0, 100);
     assert_eq!(world.copy((from, 5000), (to, 50), 10), Err(Status::Busy));
-    assert_eq!(world.copy((from, 0), (to, 0), SLOT), Ok(SLOT));
-    assert_eq!(world.namespace.store.slot(to, 0).unwrap().extents().len(), 3);
+    assert_eq!(world.copy((from, 200), (to, 0), SLOT - 200), Ok(SLOT - 200));
+    assert_eq!(world.namespace.store.slot(to, 0).unwrap().extents().len(), 1);
     // Many extents into one slot: the copy stops when the slot is full and must be compacted.
     let scattered = world.file("scattered");
-    for index in 0..500 {
-        world.write(scattered, WriteAt::Offset(index * 200), b"x").unwrap();
-        world.write(scattered, WriteAt::Offset(SLOT + index * 200), b"x").unwrap();
+    for index in 0..380 {
+        world.write(scattered, WriteAt::Offset(index * 260), b"x").unwrap();
+        world.write(scattered, WriteAt::Offset(SLOT + index * 260), b"x").unwrap();
     }
+    world.truncate(scattered, 2 * SLOT).unwrap();
     let squeezed = world.file("squeezed");
     assert_eq!(world.copy((scattered, 0), (squeezed, 0), 100_000), Ok(100_000));
     let done = world.copy((scattered, SLOT), (squeezed, 100_000), 100_000).unwrap();

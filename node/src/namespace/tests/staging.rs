@@ -3,7 +3,6 @@
 use dfs_proto::wire::internal::library::{Publish, StageFile, staged_tree_name};
 use dfs_proto::wire::quota::QuotaLimits;
 
-use super::fork::world;
 use super::*;
 
 fn stage(world: &mut World, parent: InodeId, text: &str) -> Result<InodeId, Status> {
@@ -24,7 +23,7 @@ fn limit(world: &mut World, directory: InodeId, pages: u64) {
 
 #[test]
 fn replacement_in_a_fork_keeps_the_permissions_and_spares_the_source() {
-    let world = &mut world();
+    let world = &mut World::new();
     let source = world.directory(ROOT, "source");
     let old = world.create_with(source, "f", NewKind::File, 0o4600, 0).unwrap();
     let fork = world.op(Op::Fork(Needs(Fork::new(source, (ROOT, name("fork")), None)))).unwrap();
@@ -41,7 +40,7 @@ fn replacement_in_a_fork_keeps_the_permissions_and_spares_the_source() {
 
 #[test]
 fn staged_data_counts_once_toward_the_quota() {
-    let world = &mut world();
+    let world = &mut World::new();
     let top = world.directory(ROOT, "top");
     let early = stage(world, top, "f").unwrap();
     world.write(early, WriteAt::End, &[1; 3 * 4096]).unwrap();
@@ -57,7 +56,7 @@ fn staged_data_counts_once_toward_the_quota() {
 
 #[test]
 fn only_a_whole_file_is_published_and_never_over_a_directory() {
-    let world = &mut world();
+    let world = &mut World::new();
     let ino = stage(world, ROOT, "f").unwrap();
     let directory = world.directory(ROOT, "f");
     assert_eq!(stage(world, ROOT, "f"), Err(Status::IsDirectory));
@@ -72,7 +71,7 @@ fn only_a_whole_file_is_published_and_never_over_a_directory() {
 
 #[test]
 fn a_staged_tree_is_freed_except_for_what_has_left_it() {
-    let world = &mut world();
+    let world = &mut World::new();
     let root = world.op(Op::StageTree(Needs(()))).unwrap().attributes().unwrap().ino;
     let inner = world.namespace.child(root, &staged_tree_name()).unwrap();
     let [kept, dropped] = ["kept", "dropped"].map(|text| world.directory(inner, text));
@@ -88,7 +87,7 @@ fn a_staged_tree_is_freed_except_for_what_has_left_it() {
 fn writers_of_staged_files_are_recorded_up_to_a_limit() {
     // `staging::STAGED_MAX` is part of the log's format.
     const STAGED_MAX: usize = 4096;
-    let world = &mut world();
+    let world = &mut World::new();
     let inos = Vec::from_iter((0..=STAGED_MAX).map(|_| stage(world, ROOT, "f").unwrap()));
     let recorded =
         |world: &World| inos.iter().filter_map(|it| world.namespace.staged_by(*it)).count();

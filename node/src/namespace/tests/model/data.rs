@@ -94,6 +94,15 @@ impl ModelTest {
         writes: Vec<(WriteAt, Vec<u8>)>,
     ) {
         let uploaded_hashes: Vec<ChunkHash> = chunks.iter().map(|claim| claim.hash).collect();
+        let preallocated = self.preallocated_slots(ino);
+        let mut data = Ranges::default();
+        self.data(ino).into_iter().for_each(|(start, end)| data.add(start, end));
+        let is_hole = |patch: &Patch| match &patch.source {
+            Source::Inline(bytes) => bytes.iter().all(|byte| *byte == 0),
+            source => *source == Source::Hole,
+        };
+        let holes = Vec::from_iter(patches.iter().map(is_hole));
+
         let outcome =
             self.op(Op::Write { ino: InodeId(ino), patches, chunks, kill_privileges: false });
         let Some(Inode { kind: Kind::File { bytes, size, reserved }, xattrs, .. }) =
@@ -104,12 +113,21 @@ impl ModelTest {
         };
         let Ok(OpReply::Written { attributes, .. }) = outcome else { panic!("{outcome:?}") };
         xattrs.remove(CAPABILITY);
-        for (at, new) in writes {
+        for ((at, new), is_hole) in writes.into_iter().zip(holes) {
             let at = if let WriteAt::Offset(offset) = at { offset } else { *size };
-            *size = (*size).max(at + new.len() as u64);
-            if new.iter().any(|byte| *byte != 0) {
-                reserved.remove(at, at + new.len() as u64);
+            let end = at + new.len() as u64;
+            *size = (*size).max(end);
+            if is_hole {
+                // In a slot that was preallocated, the space of overwritten data stays reserved.
+                let keeps_space =
+                    |at: &u64| data.contains(*at) && preallocated.contains(&(at / SLOT_BYTES));
+                (at..end).filter(keeps_space).for_each(|at| reserved.add(at, at + 1));
+                data.remove(at, end);
+            } else {
+                reserved.remove(at, end);
+                data.add(at, end);
             }
+
             for (index, byte) in new.into_iter().enumerate() {
                 match byte {
                     0 => bytes.remove(&(at + index as u64)),

@@ -52,7 +52,8 @@ impl ModelTest {
     }
 
     /// Converts the operation to a journal entry, if the session's delegations allow it.
-    pub(super) fn as_change(&self, op: &Op) -> Option<Change> {
+    pub(super) fn as_change(&mut self, op: &Op) -> Option<Change> {
+        let next_inode = self.world.next_inode(SESSION);
         let is_delegated = |directory: &InodeId| self.delegations.contains(&directory.0);
         // True if the name does not exist, or no other session can have cached its inode.
         let is_private = |parent: &InodeId, name: &Name| {
@@ -61,7 +62,6 @@ impl ModelTest {
                 None => self.inodes[&ino].links == 1,
             })
         };
-        let next_inode = self.world.next_inode(SESSION);
         match op.clone() {
             Op::Create {
                 parent,

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dfs_proto::cluster::map::Member;
 use dfs_proto::level::Level;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::posix::xattr::{CAPABILITY, XattrCondition, XattrFlags, XattrName};
@@ -23,7 +24,7 @@ mod listing;
 mod space;
 mod xattrs;
 
-use super::{SESSION, World};
+use super::{SESSION, World, member};
 use crate::namespace::*;
 use crate::random_tests::{Replay, seeds};
 
@@ -46,6 +47,10 @@ enum Kind {
 struct Ranges(BTreeMap<u64, u64>);
 
 impl Ranges {
+    fn contains(&self, at: u64) -> bool {
+        self.0.range(..=at).next_back().is_some_and(|(_, end)| at < *end)
+    }
+
     fn remove(&mut self, start: u64, end: u64) {
         let hit: Vec<(u64, u64)> = self
             .0
@@ -122,8 +127,15 @@ impl ModelTest {
     fn new(seed: u64) -> ModelTest {
         let root = Inode::new(Kind::Directory { parent: 1, entries: BTreeMap::new() }, 2);
         let inodes = BTreeMap::from([(1, root)]);
+        // Small enough for some preallocations to fail.
+        let mut world = World::new();
+        for node in [1, 2] {
+            let member = Member { memory: 700 << 20, ..member(node, node as u16) };
+            world.apply(Command::SetMember(member)).unwrap();
+        }
+
         ModelTest {
-            world: World::new(),
+            world,
             random: Random::new(seed),
             inodes,
             chunks: BTreeMap::new(),
@@ -304,7 +316,7 @@ impl ModelTest {
     fn snapshot(&mut self) {
         let Some((loader, hash, log)) = &mut self.snapshot else {
             self.snapshot = Some((
-                SnapshotLoader::new(Level::FIRST),
+                SnapshotLoader::new(Level::OWN),
                 self.world.namespace.state_hash(),
                 self.world.log.len(),
             ));

@@ -55,10 +55,8 @@ impl ModelTest {
         if outcome == Err(Status::NoSpace) && mode != AllocateMode::Punch {
             // The part that was reserved stays reserved, and the size does not change.
             self.failed_reservations += 1;
-            assert!(
-                self.world.namespace.usage().charged_bytes + range.length
-                    > self.world.namespace.capacity()
-            );
+            let available = self.world.namespace.space().available;
+            assert!(range.length - done > available, "{range:?} fits into {available} bytes");
             (range.length, keep_size) = (done, true);
         } else {
             assert_eq!((done, outcome), (range.length, Ok(())));
@@ -161,6 +159,16 @@ impl ModelTest {
     pub(super) fn data(&self, ino: u64) -> Vec<(u64, u64)> {
         let data = self.extents(ino).into_iter().filter(|(_, _, reserved)| !reserved);
         data.map(|(start, end, _)| (start, end)).collect()
+    }
+
+    /// The slots that `fallocate` has touched since they were last empty.
+    pub(super) fn preallocated_slots(&self, ino: u64) -> BTreeSet<u64> {
+        let Ok(file) = self.world.namespace.file(InodeId(ino)) else { return BTreeSet::new() };
+        let slots = self.world.namespace.store.slots_from(InodeId(ino), 0);
+        let preallocated = slots.filter(|(index, slot)| {
+            slot.is_preallocated.0 && !file.is_slot_truncated(*index, slot.created_layout)
+        });
+        preallocated.map(|(index, _)| index).collect()
     }
 
     /// The file's preallocated ranges, according to the namespace.

@@ -90,7 +90,6 @@ mod tests {
     #[test]
     fn waiting_removals_are_bounded() {
         let mut world = World::new();
-        world.raise_level();
         let ino = world.file("file");
         let parent = world.directory(ROOT, "tree");
         world.op(Op::Link { ino, parent, name: Name::new("link").unwrap() }).unwrap();

@@ -93,7 +93,6 @@ mod tests {
     /// Creates files in `/top/tree/inner`, and removes `tree`. The first file has a link in `/`.
     /// Returns `[tree, inner]` and the files.
     fn removed_tree(world: &mut World, count: usize) -> ([InodeId; 2], Vec<InodeId>) {
-        world.raise_level();
         let top = world.directory(ROOT, "top");
         let limits = Some(QuotaLimits { bytes: Some(QUOTA_BYTES), files: None });
         world.op(Op::SetQuota(Needs(SetQuota { ino: top, limits, user: None }))).unwrap();
