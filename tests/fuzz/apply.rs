@@ -2,7 +2,7 @@
 //! an invariant, real memory use must track the accounted bytes, and a Raft snapshot must restore
 //! the same state.
 
-use dfs_node::namespace::{Command, LogEntry, Namespace, SnapshotLoader, SpaceLimits};
+use dfs_node::namespace::{Command, LogEntry, Namespace, Raise, SnapshotLoader, SpaceLimits};
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::level::{Level, Needs};
 use dfs_proto::types::{Address, ClusterId, NodeId, RequestNumber, SessionId, Timestamp, UploadId};
@@ -41,7 +41,7 @@ pub fn run(bytes: &[u8]) {
     }
 }
 
-/// A namespace with three nodes and three sessions.
+/// A namespace at the newest level, with three nodes and three sessions.
 pub struct State {
     pub namespace: Namespace,
     /// The number of each session's last request.
@@ -58,6 +58,10 @@ impl State {
             replicas: 2,
             awaited: Vec::new(),
         });
+        let raise = Raise { level: Level::OWN, epoch: state.namespace.map().epoch };
+        state.apply(Command::Raise(Needs(raise)));
+        assert_eq!(state.namespace.level(), Level::OWN);
+
         for id in 1..=3 {
             state.apply(Command::SetMember(Member {
                 id: NodeId(id),
@@ -76,7 +80,8 @@ impl State {
     fn apply(&mut self, command: Command) {
         let index = self.namespace.applied() + 1;
         let time = Timestamp { seconds: index as i64, nanos: 0 };
-        let _ = self.namespace.apply(index, &LogEntry { time, command, ..LogEntry::empty() });
+        let level = self.namespace.level();
+        let _ = self.namespace.apply(index, &LogEntry { time, command, level });
         drop(self.namespace.drain_effects());
     }
 
@@ -126,7 +131,7 @@ impl State {
 
     fn snapshot_round_trip(&mut self) {
         self.namespace.begin_snapshot();
-        let mut loader = SnapshotLoader::new(Level::FIRST);
+        let mut loader = SnapshotLoader::new(self.namespace.level());
         while let Some((slice, _)) = self.namespace.next_snapshot_slice(5000) {
             loader.push(&slice).expect("a valid slice");
         }

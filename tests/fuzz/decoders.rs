@@ -21,16 +21,17 @@ const LIMIT: usize = limits::CONTROL_BODY_BYTES_MAX;
 /// The first byte chooses the type.
 pub fn run(bytes: &[u8]) {
     let Some((choice, rest)) = bytes.split_first() else { return };
+    let source = &mut Source::new(rest);
     match choice % 9 {
         0 => raw::<Body>(rest),
         1 => raw::<LogEntry>(rest),
         2 => raw::<Hello>(rest),
         3 => raw::<Configuration>(rest),
-        4 => value::<Body>(rest),
-        5 => value::<LogEntry>(rest),
-        6 => value::<Hello>(rest),
-        7 => value::<Configuration>(rest),
-        _ => proof(rest),
+        4 => _ = generate::<Body>(source),
+        5 => _ = generate::<LogEntry>(source),
+        6 => _ = generate::<Hello>(source),
+        7 => _ = generate::<Configuration>(source),
+        _ => proof(source),
     }
 }
 
@@ -43,17 +44,21 @@ fn raw<T: DeserializeOwned + Serialize + PartialEq + Debug>(bytes: &[u8]) {
     }
 }
 
-fn value<T: DeserializeOwned + Serialize + PartialEq + Debug>(bytes: &[u8]) {
-    let Some(generated) = Source::new(bytes).value::<T>() else { return };
-    let Ok(encoded) = codec::encode(&generated, LIMIT) else { return };
+/// Returns a generated value that has survived the round trip.
+pub fn generate<T: DeserializeOwned + Serialize + PartialEq + Debug>(
+    source: &mut Source,
+) -> Option<T> {
+    let generated = source.value::<T>()?;
+    let encoded = codec::encode(&generated, LIMIT).ok()?;
     assert_eq!(codec::decode::<T>(&encoded, LIMIT).as_ref(), Ok(&generated));
+
     // Validation may reject the body, but must not panic.
     let _ = codec::decode_body(&encoded, Lane::Control);
+    Some(generated)
 }
 
 /// An arbitrary Merkle proof for a partial chunk must fail verification.
-fn proof(bytes: &[u8]) {
-    let mut source = Source::new(bytes);
+fn proof(source: &mut Source) {
     let Some((total, range, length)) = source.value::<(u32, ByteRange, u16)>() else { return };
     let Some(proof) = source.value::<Vec<[u8; 32]>>() else { return };
     let content = vec![source.byte(); usize::from(length)];

@@ -19,11 +19,6 @@ use dfs_test_support::allocator;
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
-static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
-    let name = std::env::var("DFS_FUZZ").unwrap_or_default();
-    let found = targets::TARGETS.iter().find(|(known, _)| *known == name);
-    let names: Vec<&str> = targets::TARGETS.iter().map(|(name, _)| *name).collect();
-    found.unwrap_or_else(|| panic!("DFS_FUZZ must be one of {names:?}")).1
-});
+static NAME: LazyLock<String> = LazyLock::new(|| std::env::var("DFS_FUZZ").unwrap_or_default());
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| targets::find(&NAME)(bytes));

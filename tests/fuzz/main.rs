@@ -4,6 +4,7 @@
 mod apply;
 mod archive;
 mod compression;
+mod coverage;
 mod decoders;
 mod frames;
 mod hosts;
@@ -26,7 +27,7 @@ static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 const RANDOM_INPUTS: u64 = 100;
 
 fn replay(name: &str) {
-    let (_, run) = targets::TARGETS.iter().find(|(known, _)| *known == name).expect("a target");
+    let run = targets::find(name);
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fuzz/corpus").join(name);
     let mut count = 0;
     for entry in fs::read_dir(&directory).expect("a corpus") {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_node::node::{Node, NodeConfig, NodeOutput, Start};
+use dfs_proto::level::Level;
 use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -50,7 +51,8 @@ struct World {
 impl World {
     fn new() -> World {
         let address = Address::Tcp { host: "n".into(), port: 1 };
-        let config = NodeConfig::new(address, MEMORY, Start::Bootstrap { replicas: 2 });
+        let mut config = NodeConfig::new(address, MEMORY, Start::Bootstrap { replicas: 2 });
+        config.raise_after = Duration::ZERO;
         let now = Time(1_000_000_000);
         let mut world = World {
             node: Node::new(config, now, wall(now), 1),
@@ -62,6 +64,8 @@ impl World {
         };
         world.drain();
         world.wait(3000);
+        assert_eq!(world.node.namespace().level(), Level::OWN);
+
         // Start with one client and one node connected.
         world.open(0, ProcessKind::Client, 1);
         world.open(1, ProcessKind::Node, 2);

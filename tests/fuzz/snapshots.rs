@@ -14,7 +14,7 @@ pub fn run(bytes: &[u8]) {
     let [mode, cut, rest @ ..] = bytes else { return };
     let stream = if mode & 1 == 1 { rest.to_vec() } else { corrupt_snapshot(rest) };
     assert_bounded_memory(stream.len(), || {
-        let mut loader = SnapshotLoader::new(Level::FIRST);
+        let mut loader = SnapshotLoader::new(Level::OWN);
         for slice in stream.chunks(1 + usize::from(*cut) * 16) {
             if loader.push(slice).is_err() {
                 return;

@@ -1,10 +1,12 @@
 //! The table of fuzz targets. Each takes arbitrary bytes and panics if it finds a bug.
 
+use dfs_proto::level::Level;
+
 use crate::{apply, archive, compression, decoders, frames, hosts, node, snapshots};
 
-pub type Target = (&'static str, fn(&[u8]));
+type Target = (&'static str, fn(&[u8]));
 
-pub const TARGETS: &[Target] = &[
+const TARGETS: &[Target] = &[
     ("frames", frames::run),
     ("decoders", decoders::run),
     ("snapshots", snapshots::run),
@@ -14,3 +16,16 @@ pub const TARGETS: &[Target] = &[
     ("apply", apply::run),
     ("node", node::run),
 ];
+
+/// The target with this name.
+pub fn find(name: &str) -> impl Fn(&[u8]) + use<> {
+    let names = || Vec::from_iter(TARGETS.iter().map(|(name, _)| *name));
+    let found = TARGETS.iter().find(|(known, _)| *known == name);
+    let (_, run) = found.unwrap_or_else(|| panic!("the target must be one of {:?}", names()));
+    |bytes| at_fuzzed_level(|| run(bytes))
+}
+
+/// By default, the codec would reject everything that was added after the first level.
+pub fn at_fuzzed_level<T>(work: impl FnOnce() -> T) -> T {
+    Level::OWN.on_link(work)
+}

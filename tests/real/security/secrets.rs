@@ -190,18 +190,26 @@ fn p8_other_user_cannot_impersonate_node() {
 const REQUIRED_ROLES: [(&[Access], &str); 5] = [
     (
         &[Access::Reader],
-        "Map Status Activity Identify OpenSession Renew EndSession Query Recalled ReturnRights Get \
-        Suspect ReturnWrite",
+        "Map Status Activity Describe Sessions Identify OpenSession OpenEarlySession \
+        OpenLibrarySession SetReconnecting SetRevokeDelay Renew RenewAfter Resume EndSession \
+        Inspect Recalled ReturnRights Get SlowNode Crowded Suspect ReturnWrite BeginSave Measure",
     ),
-    // Readers may take shared locks and send empty commits.
-    (&[Access::Reader, Access::Client], "SetLock Commit"),
+    // Readers may take shared locks and send empty commits, and every query but `SaveNow`.
+    (&[Access::Reader, Access::Client], "SetLock Commit Query"),
     (
         &[Access::Client],
-        "Put PutExisting Create Link Unlink Rmdir Rename SetAttributes Write Compact SetXattr \
-        RemoveXattr AcquireWrite SetReservation Allocate Copy Batch",
+        "Put PutExisting PutCompressed PutGranted WriteRefused RecallProgress Create Link Unlink \
+        Rmdir Rename Pipelined SetAttributes Write WriteIf Compact CompactFiles SetXattr \
+        RemoveXattr AcquireWrite AcquireWrites SetReservation AdjustCredit Allocate Copy Batch \
+        XattrBatch Fork RemoveTree OpenSnapshots SetQuota MarkRead StageFile StageTree Publish \
+        ClaimStores ReleaseStores",
     ),
-    (&[Access::Admin], "Shutdown Drain Debug Fsck Recover Rejoin"),
-    (&[Access::Node], "Join Ping DeleteUploads Audit LostCopies Copied Leave Survey"),
+    (&[Access::Admin], "Shutdown ShutdownUnsaved Drain Evict Debug Fsck Recover Rejoin"),
+    (
+        &[Access::Node],
+        "Join Ping DeleteUploads Audit LostCopies Copied Stored Compress Pressure PaceRebalancing \
+        Leave Keep CopyChunks Probe Claim ClaimFormer Rival Saver Survey",
+    ),
 ];
 
 /// Returns the name of an enum variant without formatting its fields, which may be large.
@@ -228,6 +236,8 @@ fn required_role_per_request() {
         let Some(request) = arbitrary::Source::new(&bytes).value::<Request>() else { continue };
         let what = match &request {
             Request::Namespace { op, .. } => variant_name(op),
+            // An operation has the same name.
+            Request::Copy(_) => "CopyChunks".into(),
             other => variant_name(other),
         };
         found.entry(what).or_default().insert(access::needed(&request));
