@@ -293,7 +293,7 @@ PAIRS = {
     "queue": "several racing",
     "publish": "racing",
     "loader": "made growing",
-    "stat": "made settled",
+    "stat": "made growing settled",
     "sqlite": "alone turns saved evicted",
     "sqlite-wal": "alone racing turns",
     "checkpoint": "evicted",
