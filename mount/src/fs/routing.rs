@@ -42,6 +42,12 @@ impl Fs {
             (None, Call::Query(Query::Lookup { parent, name })) if self.is_part_of_visit(id) => {
                 Submission::InspectEntry { parent, name }
             }
+            (None, Call::Query(Query::Attributes { ino }))
+                if self.is_part_of_visit(id)
+                    && !self.kernel_cache.permissions.is_directory(ino) =>
+            {
+                Submission::Inspect { ino, freshness: Freshness::Current }
+            }
             (None, Call::Flush) if !has_late_writes => Submission::FlushBuffers,
             (None, call) => self.translator.submission(id, call),
         };
@@ -53,10 +59,11 @@ impl Fs {
         self.kernel_cache.visited_file(self.translator.entry_request(id)?)
     }
 
-    /// Whether the translator's call is for the path of a visit. That may be outdated.
+    /// Whether the translator's call is for a visit's path, which may be outdated, or its target.
     fn is_part_of_visit(&self, id: u64) -> bool {
-        matches!(self.translator.path_query(id), Some(PathQuery::Lookup(token))
-            if self.kernel_cache.permissions.is_own_request(token))
+        matches!(self.translator.path_query(id),
+            Some(PathQuery::Lookup(token) | PathQuery::Attributes { token, .. })
+                if self.kernel_cache.permissions.is_own_request(token))
     }
 
     /// Routes outputs until all parts are idle.
@@ -253,7 +260,7 @@ impl Fs {
     fn on_translator_result(&mut self, id: u64, mut result: CallResult) {
         // To apply the attributes, the kernel might wait for pages that wait for the silent mount.
         if let Ok(dfs_client::Reply::Query(QueryReply::Incomplete(Needs(file)))) = result
-            && self.translator.entry_request(id).is_some()
+            && (self.translator.entry_request(id).is_some() || self.is_part_of_visit(id))
         {
             self.kernel_cache.on_visit_refused(file.ino);
             self.grants.late_sizes.add(file.ino);

@@ -48,7 +48,7 @@ impl Fs {
         let origin = origin.ok_or(None)?;
         let attributes = self.core.query_busy_directory(now, query).ok_or(None)?;
 
-        if let PathQuery::Attributes { thread } = origin
+        if let PathQuery::Attributes { thread, .. } = origin
             && self.environment.injected_bug != Some(SharingBug::OldTimesReported)
         {
             match self.threads.as_mut().map(|threads| threads.activity(now, thread)) {

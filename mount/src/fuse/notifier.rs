@@ -216,7 +216,9 @@ impl Completion {
             {
                 tracing::error!(?result, ino = ino.0, size, "cannot update the kernel's file size")
             }
-            Notification::Apply { ino, .. } | Notification::AwaitLock { ino, .. } => {
+            Notification::Apply { ino, .. }
+            | Notification::ApplyByHandle { file: FileHandle { ino, .. }, .. }
+            | Notification::AwaitLock { ino, .. } => {
                 static WARNING: Once = Once::new();
                 // The mount itself refuses a visit while the file's writer is silent.
                 if let Err(error) = result

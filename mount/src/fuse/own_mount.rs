@@ -99,7 +99,8 @@ impl OwnMount {
 
     /// Like [`Self::apply_attributes`], but tries the file handle first.
     pub(super) fn refresh_file(&self, file: FileHandle) -> io::Result<Visited> {
-        match file.open(&self.point).map_err(io::Error::from).and_then(|it| self.verify(it, file)) {
+        let opened = file.open(&self.point, PATH_FLAGS).map_err(io::Error::from);
+        match opened.and_then(|it| self.verify(it, file)) {
             Ok(opened) => refresh(opened),
             Err(_) => self.apply_attributes(file.ino),
         }
@@ -108,7 +109,8 @@ impl OwnMount {
     /// Like [`Self::apply_attributes`], for a directory.
     pub(super) fn refresh_directory(&self, target: &Directory) -> io::Result<Visited> {
         self.at_root(|root| {
-            let opened = target.handle.open(root).or_else(|_| target.open_by_path(root))?;
+            let by_handle = target.handle.open(root, Directory::FLAGS);
+            let opened = by_handle.or_else(|_| target.open_by_path(root))?;
             refresh(self.verify(opened, target.handle)?)
         })
     }
@@ -186,7 +188,7 @@ pub(super) struct FileHandle {
 
 impl FileHandle {
     /// Takes no lock and works after a move, but needs CAP_DAC_READ_SEARCH.
-    fn open(self, root: &Path) -> nix::Result<OwnedFd> {
+    fn open(self, root: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
         /// See `fuse_encode_fh`.
         const FILEID_INO64_GEN: u32 = 0x81;
 
@@ -201,7 +203,7 @@ impl FileHandle {
 
         // SAFETY: the handle is as long as it says, and nothing else owns the new descriptor.
         let opened = unsafe {
-            let (handle, flags) = (handle.as_mut_ptr(), PATH_FLAGS.bits());
+            let (handle, flags) = (handle.as_mut_ptr(), flags.bits());
             let fd = libc::syscall(libc::SYS_open_by_handle_at, libc::AT_FDCWD, handle, flags);
             Errno::result(fd).map(|fd| OwnedFd::from_raw_fd(fd as RawFd))
         };
@@ -219,11 +221,13 @@ pub(super) struct Directory {
 }
 
 impl Directory {
+    /// Root in a user namespace may open a handle only with `O_DIRECTORY` (`may_decode_fh`).
+    const FLAGS: OFlag = PATH_FLAGS.union(OFlag::O_DIRECTORY);
+
     fn open_by_path(&self, root: &Path) -> nix::Result<OwnedFd> {
-        let flags = PATH_FLAGS | OFlag::O_DIRECTORY;
-        let root = nix::fcntl::open(root, flags, Mode::empty())?;
+        let root = nix::fcntl::open(root, Self::FLAGS, Mode::empty())?;
         self.path.as_ref().ok_or(Errno::ESTALE)?.iter().try_fold(root, |parent, name| {
-            nix::fcntl::openat(&parent, name.as_slice(), flags, Mode::empty())
+            nix::fcntl::openat(&parent, name.as_slice(), Self::FLAGS, Mode::empty())
         })
     }
 }

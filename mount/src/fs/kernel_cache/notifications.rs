@@ -19,7 +19,7 @@ pub struct SizeExtension {
     pub size: u64,
 }
 
-/// A system call on a file by a thread of the mount, which finds it with a
+/// A system call on a file by a thread of the mount, which normally finds it with a
 /// [`Request::LookupNumber`](crate::fs::requests::Request::LookupNumber).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Visit {
@@ -78,8 +78,8 @@ pub enum KernelTask {
     /// or is blocked.
     RemovalMarker(InodeId),
     Visit(InodeId, Visit),
-    /// Like [`Visit::Size`], for a directory. A process without the privilege to use file handles
-    /// needs its last known path from the root.
+    /// Like [`Visit::Permissions`], for a directory. A process without the privilege to use file
+    /// handles needs its last known path from the root.
     VisitDirectory {
         ino: InodeId,
         path: Option<Vec<Vec<u8>>>,

@@ -151,7 +151,7 @@ impl KernelPermissions {
         self.inodes.get(&ino).map(|inode| inode.sent)
     }
 
-    pub(super) fn is_directory(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_directory(&self, ino: InodeId) -> bool {
         self.inodes.get(&ino).is_some_and(|inode| inode.is_directory)
     }
 

@@ -91,7 +91,7 @@ pub struct Options {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum PathQuery {
     Lookup(Token),
-    Attributes { thread: u32 },
+    Attributes { token: Token, thread: u32 },
 }
 
 /// The fields of [`Request::Write`].
@@ -435,7 +435,9 @@ impl Translator {
     /// The GETATTR or LOOKUP to which this call's result goes straight.
     pub(crate) fn path_query(&self, id: u64) -> Option<PathQuery> {
         match *self.calls.continuation(CallId(id))? {
-            Continuation::Attributes { thread, .. } => Some(PathQuery::Attributes { thread }),
+            Continuation::Attributes { token, thread } => {
+                Some(PathQuery::Attributes { token, thread })
+            }
             Continuation::EntryOpReply { token, kind: ReplyKind::Lookup, .. } => {
                 Some(PathQuery::Lookup(token))
             }
