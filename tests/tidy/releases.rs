@@ -46,7 +46,10 @@ fn every_release_has_its_records() {
         for (record, is_present) in [
             ("log entries", is_frozen("logs") || is_frozen("entries")),
             ("messages", is_frozen("bodies") || is_frozen("messages")),
-            ("save", exists(format!("tests/saves/{level}"))),
+            (
+                "save",
+                exists(format!("tests/saves/{level}{}", if level < 22 { "" } else { "-full" })),
+            ),
             ("Rust API", api.contains(&format!("\ninclude!(\"api/{commit}.rs.in\");"))),
             ("upgrade notes", notes.contains(&format!("\n## {version} "))),
         ] {

@@ -11,6 +11,7 @@ mod mistakes;
 mod options;
 mod paths;
 mod policy;
+mod recorded_saves;
 mod recursive_copy;
 mod save;
 mod save_snapshot;

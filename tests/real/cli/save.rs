@@ -1,15 +1,11 @@
-//! `dfs save` and `dfs restore`: disaster recovery, concurrent changes, damaged saves, full disks
-//! and backward compatibility. A save is an incremental backup in a local directory, with its data
-//! stored in pack files.
-//!
-//! Before a release, run `DFS_RECORD=NAME cargo test --test real record_a_save` to add a save to
-//! `tests/saves`. All later releases must be able to restore it.
+//! `dfs save` and `dfs restore`: disaster recovery, concurrent changes, damaged saves and full
+//! disks. A save is an incremental backup in a local directory, with its data stored in pack files.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -534,66 +530,6 @@ fn root_writes_as_the_owner_of_the_saves() {
             .output();
         assert_eq!(String::from_utf8_lossy(&others.unwrap().stdout), "");
     }
-}
-
-fn recorded() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/saves")
-}
-
-#[test]
-fn record_a_save() {
-    require!(Fuse);
-    let Ok(name) = std::env::var("DFS_RECORD") else { return };
-    // A node on a Unix socket starts at the newest protocol level, so the save uses a snapshot.
-    let cluster = Cluster::start_with(1, Options { unix: true, ..Options::default() });
-    let mount = Mount::new(&cluster);
-    populate(mount.path());
-    fs::create_dir_all(recorded()).unwrap();
-    let target = recorded().join(&name);
-    cluster.dfs_ok(&["save", text(&target)]);
-    fs::remove_dir_all(target.join("work")).unwrap();
-    fs::write(recorded().join(format!("{name}.txt")), describe(mount.path())).unwrap();
-}
-
-#[test]
-fn restores_saves_of_all_releases() {
-    require!(Fuse, Diff, Python);
-    let all = fs::read_dir(recorded()).unwrap().map(|entry| entry.unwrap().path());
-    let all: Vec<PathBuf> = all.filter(|path| path.is_dir()).collect();
-    assert!(!all.is_empty());
-    for save in all {
-        let cluster = Cluster::start(1);
-        cluster.dfs_ok(&["restore", text(&save)]);
-        let mount = Mount::new(&cluster);
-        let expected = fs::read_to_string(save.with_extension("txt")).unwrap();
-        assert_eq!(describe(mount.path()), expected, "{}", save.display());
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/read_save.py");
-        let copies = TempDir::new();
-        let copy = copies.path().join("copy");
-        let read = Command::new("python3").arg(script).args([&save, &copy]).output();
-        let read = read.expect("python3 runs");
-        assert!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
-        let compared = Command::new("diff")
-            .args(["--recursive", "--no-dereference"])
-            .args([&copy, &mount.path().to_path_buf()])
-            .output()
-            .expect("diff runs");
-        let different = String::from_utf8_lossy(&compared.stdout).into_owned();
-        let others = different.lines().filter(|line| !is_special(line)).collect::<Vec<_>>();
-        assert!(others.is_empty(), "{different}");
-        // The directory takes a new save, and keeps the old one.
-        let continued = copies.path().join("saves");
-        assert!(Command::new("cp").arg("-r").args([&save, &continued]).status().unwrap().success());
-        let saved = cluster.dfs_json(&["save", text(&continued), "--keep", "1"]);
-        let name = saved["save"].as_str().unwrap();
-        cluster.dfs_ok(&["restore", "--check", text(&continued), "--save", name]);
-        cluster.dfs_ok(&["restore", "--check", text(&continued)]);
-    }
-}
-
-/// Whether a line from `diff` is about a special file, which `read_save.py` skips.
-fn is_special(line: &str) -> bool {
-    ["pipe", "socket", "null", "block"].iter().any(|name| line.ends_with(&format!(": {name}")))
 }
 
 #[test]
