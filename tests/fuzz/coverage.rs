@@ -4,6 +4,7 @@
 use std::fmt::Debug;
 
 use dfs_node::namespace::{Command, LogEntry};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::wire::check;
 use dfs_proto::wire::message::Body;
@@ -12,7 +13,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decoders::generate;
-use crate::targets::at_fuzzed_level;
 
 const ATTEMPTS_MAX: usize = 2_000_000;
 const INPUT_BYTES: usize = 96;
@@ -35,7 +35,7 @@ where
         }
 
         let mut source = Source::new(&input);
-        let value = at_fuzzed_level(|| generate::<T>(&mut source));
+        let value = Level::OWN.on_link(|| generate::<T>(&mut source));
         if value.is_some_and(|it| is_valid(&it)) && coverage.add(&source) {
             if coverage.missing().is_empty() {
                 break;

@@ -6,6 +6,7 @@ use std::fmt::Debug;
 use dfs_node::namespace::LogEntry;
 use dfs_node::raft::Configuration;
 use dfs_proto::chunk_tree;
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::types::{ByteRange, ChunkHash, Lane};
 use dfs_proto::wire::codec;
@@ -22,7 +23,7 @@ const LIMIT: usize = limits::CONTROL_BODY_BYTES_MAX;
 pub fn run(bytes: &[u8]) {
     let Some((choice, rest)) = bytes.split_first() else { return };
     let source = &mut Source::new(rest);
-    match choice % 9 {
+    Level::OWN.on_link(|| match choice % 9 {
         0 => raw::<Body>(rest),
         1 => raw::<LogEntry>(rest),
         2 => raw::<Hello>(rest),
@@ -32,7 +33,7 @@ pub fn run(bytes: &[u8]) {
         6 => _ = generate::<Hello>(source),
         7 => _ = generate::<Configuration>(source),
         _ => proof(source),
-    }
+    })
 }
 
 fn raw<T: DeserializeOwned + Serialize + PartialEq + Debug>(bytes: &[u8]) {

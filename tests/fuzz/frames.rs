@@ -1,6 +1,7 @@
 //! Fuzz target: feeds an arbitrarily fragmented byte stream to the frame reader and the body
 //! decoder.
 
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::types::{ClusterId, Lane};
 use dfs_proto::wire::codec;
@@ -40,7 +41,7 @@ fn read(stream: &[u8], piece_bytes: usize, lane: Lane, rules: &Rules) {
                     assert!(payload.len() <= limits::PAYLOAD_BYTES_MAX);
                     assert!(piece.len() < before, "returned a frame without consuming input");
                     at += HEADER_BYTES + body.len() + payload.len();
-                    decode(body, lane, rules);
+                    Level::OWN.on_link(|| decode(body, lane, rules));
                 }
             }
         }

@@ -19,6 +19,7 @@ use dfs_test_support::allocator;
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
-static NAME: LazyLock<String> = LazyLock::new(|| std::env::var("DFS_FUZZ").unwrap_or_default());
+static TARGET: LazyLock<fn(&[u8])> =
+    LazyLock::new(|| targets::find(&std::env::var("DFS_FUZZ").unwrap_or_default()));
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| targets::find(&NAME)(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET(bytes));

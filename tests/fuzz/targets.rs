@@ -1,7 +1,5 @@
 //! The table of fuzz targets. Each takes arbitrary bytes and panics if it finds a bug.
 
-use dfs_proto::level::Level;
-
 use crate::{apply, archive, compression, decoders, frames, hosts, node, snapshots};
 
 type Target = (&'static str, fn(&[u8]));
@@ -18,14 +16,9 @@ const TARGETS: &[Target] = &[
 ];
 
 /// The target with this name.
-pub fn find(name: &str) -> impl Fn(&[u8]) + use<> {
+pub fn find(name: &str) -> fn(&[u8]) {
     let names = || Vec::from_iter(TARGETS.iter().map(|(name, _)| *name));
     let found = TARGETS.iter().find(|(known, _)| *known == name);
     let (_, run) = found.unwrap_or_else(|| panic!("the target must be one of {:?}", names()));
-    |bytes| at_fuzzed_level(|| run(bytes))
-}
-
-/// By default, the codec would reject everything that was added after the first level.
-pub fn at_fuzzed_level<T>(work: impl FnOnce() -> T) -> T {
-    Level::OWN.on_link(work)
+    *run
 }

@@ -1,5 +1,5 @@
 //! Structure-aware fuzzing: a serde deserializer that generates a value of any type from arbitrary
-//! bytes. It uses the newest protocol level, so new commands and messages are covered automatically.
+//! bytes. It uses the newest protocol level, which covers new commands and messages.
 //!
 //! IDs and names come from a small set, so that values refer to each other. Other numbers are
 //! biased toward small and boundary values.

@@ -154,12 +154,12 @@ fn unchanged_layout_is_not_resent() {
 }
 
 #[test]
-fn slot_at_extent_limit_requires_compaction() {
+fn fragmented_slot_requires_compaction() {
     let mut world = World::new();
     let ino = world.file("a");
-    let extents_max = world.fragment(ino, 0, 10);
+    let extents = world.fragment(ino, 0, 10);
     let before = world.attributes(ino);
-    assert_eq!(world.write(ino, WriteAt::Offset(extents_max * 10), b"x"), Err(Status::Busy));
+    assert_eq!(world.write(ino, WriteAt::Offset(extents * 10), b"x"), Err(Status::Busy));
     assert_eq!(world.attributes(ino), before);
     let (slot, slot_version) = world.layout(ino).2[0];
     let bytes: Vec<u8> = (0..before.size).map(|at| if at % 10 == 0 { b'x' } else { 0 }).collect();

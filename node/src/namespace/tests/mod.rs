@@ -148,12 +148,14 @@ impl World {
     }
 
     pub fn apply(&mut self, command: Command) -> Result<OpReply, Status> {
+        self.apply_at(self.namespace.level(), command)
+    }
+
+    /// Applies an entry that has this level, which may be below the cluster's.
+    fn apply_at(&mut self, level: Level, command: Command) -> Result<OpReply, Status> {
         let index = self.namespace.applied() + 1;
-        let entry = LogEntry {
-            time: Timestamp { seconds: index as i64, nanos: 5 },
-            command,
-            level: self.namespace.level(),
-        };
+        let entry =
+            LogEntry { time: Timestamp { seconds: index as i64, nanos: 5 }, command, level };
         let outcome = self.apply_after_panic(index, &entry);
         self.log.push((index, entry));
         outcome

@@ -196,3 +196,23 @@ fn suspension_lasts_until_the_client_knows_of_every_revocation() {
     world.apply(Command::Resume(Needs((SESSION, second.index)))).unwrap();
     world.op(Op::AcquireWrite { ino: files[0] }).unwrap();
 }
+
+/// The leader logs an older client's request at that client's level.
+#[test]
+fn only_clients_of_level_31_keep_paths_open() {
+    let mut world = World::new();
+    for (number, level) in [(20, Level::new(30)), (21, Level::OWN)] {
+        let ino = world.directory(ROOT, &number.to_string());
+        let command = Command::Request {
+            session: SESSION,
+            number: RequestNumber(number),
+            answered_below: RequestNumber(1),
+            oldest_open_upload: 1,
+            op: Op::AcquireWrite { ino },
+        };
+        world.apply_at(level, command).unwrap();
+
+        assert_eq!(world.namespace.writer(ino), Some(SESSION));
+        assert_eq!(world.namespace.keeps_paths_open(ino), level == Level::OWN);
+    }
+}

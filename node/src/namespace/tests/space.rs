@@ -767,7 +767,7 @@ fn copy_rejects_overlap_and_respects_limits() {
     assert_eq!(world.copy((from, 0), (from, 100), 101), Err(Status::InvalidArgument));
     assert_eq!(world.copy((from, 0), (from, 100), 100), Ok(100));
     assert_eq!(world.copy((from, 0), (to, limits::FILE_BYTES_MAX), 1), Err(Status::FileTooLarge));
-    // The target's slot is at its extent limit. It must be compacted first, unless the copy
+    // The target's slot has too many extents. It must be compacted first, unless the copy
     // replaces all extents.
     world.fragment(to, 0, 100);
     assert_eq!(world.copy((from, 5000), (to, 50), 10), Err(Status::Busy));

@@ -6,11 +6,12 @@
 //! Other clients must observe nothing worse than delays.
 
 use bytes::Bytes;
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Needs};
 use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkId, ProcessKind, SessionToken};
 use dfs_proto::random::Random;
 use dfs_proto::types::{ChunkHash, RequestNumber, UploadId};
 use dfs_proto::wire::access::{self, Access};
+use dfs_proto::wire::internal::access_times::RenewAfter;
 use dfs_proto::wire::message::{Body, Request};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, Patch, Query, Source};
 use dfs_proto::wire::{check, codec};
@@ -219,9 +220,10 @@ impl ByzantineClient {
             Request::OpenSession { is_caching } => *is_caching = self.caches,
             // Replace the random `answered_below`. The leader refuses requests numbered below it,
             // so a large value would block all later requests.
-            Request::Renew { answered_below, oldest_open_upload, .. } => {
-                (*answered_below, *oldest_open_upload) = (RequestNumber(self.next), 0)
-            }
+            Request::Renew { answered_below, oldest_open_upload, .. }
+            | Request::RenewAfter(Needs(RenewAfter {
+                answered_below, oldest_open_upload, ..
+            })) => (*answered_below, *oldest_open_upload) = (RequestNumber(self.next), 0),
             Request::Namespace { number, answered_below, oldest_open_upload, .. } => {
                 (*number, *answered_below) = (RequestNumber(self.next), RequestNumber(self.next));
                 *oldest_open_upload = 0;
@@ -230,10 +232,7 @@ impl ByzantineClient {
         }
         let lane = request.lane();
         let body = Body::Request(request);
-        let encoded = codec::encode(&body, codec::body_bytes_max(lane));
-        if check::body(&body).is_err()
-            || !encoded.is_ok_and(|bytes| codec::decode_body(&bytes, lane).is_ok())
-        {
+        if check::body(&body).is_err() {
             return;
         }
         let payload = Bytes::from(vec![self.next as u8; self.random.below(20_000) as usize]);
@@ -246,16 +245,25 @@ impl ByzantineClient {
     }
 
     fn send(&mut self, run: &mut Run, to: Host, lane: Lane, frame: Frame) {
-        match self.links.get(&(to, lane)) {
-            Some(&link) if run.world.network.links.contains_key(&(self.pid, link)) => {
-                run.world.raw_action(self.pid, LinkAction::Send { link, frame })
-            }
+        let network = &run.world.network;
+        let connected = self.links.get(&(to, lane)).and_then(|&link| {
+            let (id, _) = network.links.get(&(self.pid, link))?;
+            Some((link, network.connections.get(id)?.level))
+        });
+        let Some((link, level)) = connected else {
             // The frame is dropped because there is no connection yet. As with a crashed client,
             // nodes may keep this session's uploads until it ends.
-            _ => {
-                run.killed_sessions.insert(self.token.session());
-                self.dial(run, to, lane, self.token.session());
-            }
+            run.killed_sessions.insert(self.token.session());
+            return self.dial(run, to, lane, self.token.session());
+        };
+
+        // An older node lacks some requests.
+        let is_decodable = level.on_link(|| {
+            let encoded = codec::encode(&frame.body, codec::body_bytes_max(lane));
+            encoded.is_ok_and(|bytes| codec::decode_body(&bytes, lane).is_ok())
+        });
+        if is_decodable {
+            run.world.raw_action(self.pid, LinkAction::Send { link, frame })
         }
     }
 
@@ -271,7 +279,7 @@ impl ByzantineClient {
         let kind = ProcessKind::Client;
         let sender = session.0;
         let token = self.token;
-        let hello = Hello { cluster, kind, sender, lane, expect: None, token, level: Level::FIRST };
+        let hello = Hello { cluster, kind, sender, lane, expect: None, token, level: Level::OWN };
         run.world.raw_action(self.pid, LinkAction::Connect { link, address: address(to), hello });
     }
 }
