@@ -101,6 +101,7 @@ impl Namespace {
     pub fn begin_snapshot(&mut self) -> u64 {
         let mut outgoing = OutgoingSnapshot {
             pending: Vec::new(),
+            sent: 0,
             level: self.level(),
             state_hash: self.state_hash(),
             ended: false,
@@ -116,6 +117,9 @@ impl Namespace {
     pub fn next_snapshot_slice(&mut self, bytes_max: usize) -> Option<(Vec<u8>, bool)> {
         let bytes_max = bytes_max.max(1);
         let outgoing = self.outgoing.as_mut()?;
+        if outgoing.pending.len() - outgoing.sent <= bytes_max {
+            outgoing.pending.drain(..std::mem::take(&mut outgoing.sent));
+        }
         while outgoing.pending.len() <= bytes_max && !outgoing.ended {
             match self.store.next_captured() {
                 Some((key, record)) => outgoing.add(&row_of(key, record)),
@@ -125,13 +129,10 @@ impl Namespace {
                 }
             }
         }
-        if outgoing.pending.is_empty() {
-            return None;
-        }
-        let rest = outgoing.pending.split_off(outgoing.pending.len().min(bytes_max));
-        let slice = std::mem::replace(&mut outgoing.pending, rest);
-        let last = outgoing.ended && outgoing.pending.is_empty();
-        Some((slice, last))
+
+        let slice = outgoing.pending[outgoing.sent..].chunks(bytes_max).next()?.to_vec();
+        outgoing.sent += slice.len();
+        Some((slice, outgoing.ended && outgoing.sent == outgoing.pending.len()))
     }
 
     /// The memory of the old records that are kept for the snapshot.
@@ -172,7 +173,7 @@ impl SnapshotLoader {
     /// Adds the next slice. After an error (`Malformed`) the loader cannot be used any more.
     pub fn push(&mut self, slice: &[u8]) -> Result<(), Status> {
         self.pending.extend_from_slice(slice);
-        let pending = std::mem::take(&mut self.pending);
+        let mut pending = std::mem::take(&mut self.pending);
         let mut rest = &pending[..];
         while let Some((head, tail)) = rest.split_first_chunk::<4>() {
             let length = u32::from_le_bytes(*head) as usize;
@@ -184,7 +185,8 @@ impl SnapshotLoader {
             self.add(self.level.in_cluster(|| codec::decode(row, max))?)?;
             rest = tail;
         }
-        self.pending = rest.to_vec();
+        pending.drain(..pending.len() - rest.len());
+        self.pending = pending;
         Ok(())
     }
 

@@ -120,6 +120,8 @@ pub(super) struct DirName<'a> {
 pub(super) struct OutgoingSnapshot {
     /// Bytes encoded but not in a slice yet.
     pub(super) pending: Vec<u8>,
+    /// How many of these bytes have been sent. Removing each slice would keep moving a long row.
+    pub sent: usize,
     pub(super) level: Level,
     pub(super) state_hash: u64,
     pub(super) ended: bool,
