@@ -33,7 +33,8 @@ impl Namespace {
         self.store_claimants(ino).any(|other| other != session)
     }
 
-    pub(crate) fn exclusive_claimant(&self, ino: InodeId) -> Option<SessionId> {
+    /// The leader holds back the claims of all other sessions until this one has released its own.
+    pub fn exclusive_claimant(&self, ino: InodeId) -> Option<SessionId> {
         self.store_claimants(ino).next().filter(|_| self.header.exclusive_claims.0.contains(&ino))
     }
 
