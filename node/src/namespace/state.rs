@@ -118,10 +118,10 @@ pub(super) struct DirName<'a> {
 /// A Raft snapshot that is being sent.
 #[derive(Debug)]
 pub(super) struct OutgoingSnapshot {
-    /// Bytes encoded but not in a slice yet.
+    /// The rows that are being sent.
     pub(super) pending: Vec<u8>,
     /// How many of these bytes have been sent. Removing each slice would keep moving a long row.
-    pub sent: usize,
+    pub(super) sent: usize,
     pub(super) level: Level,
     pub(super) state_hash: u64,
     pub(super) ended: bool,
