@@ -46,10 +46,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
-mod compat;
 
-#[doc(hidden)]
-pub use compat::*;
 #[doc(inline)]
 pub use {
     dfs_client::{self as client, Client, File, FileSystem, OpenOptions, Writer},

@@ -8,12 +8,9 @@
 
 #![deny(unsafe_code)]
 
-mod compat;
 pub mod fs;
 pub mod fuse;
 #[doc(hidden)]
 pub mod internal;
 pub mod process;
 
-#[doc(hidden)]
-pub use compat::*;

@@ -7,7 +7,6 @@
 
 pub mod args;
 pub mod chunk;
-mod compat;
 pub mod config_file;
 mod dense_map;
 #[expect(unsafe_code, reason = "system calls")]

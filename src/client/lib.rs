@@ -7,7 +7,6 @@ pub mod blocking;
 mod calls;
 mod chunks;
 mod cluster;
-mod compat;
 mod config;
 mod core;
 mod delegation_policy;
@@ -40,8 +39,6 @@ pub use self::blocking::file_system::FileSystem;
 pub use self::blocking::writer::Writer;
 #[doc(inline)]
 pub use self::blocking::{Client, Options, ReadDir, Walk, WalkEntry};
-#[doc(hidden)]
-pub use self::compat::*;
 #[doc(hidden)]
 pub use self::config::{Config, InjectedBug, Timing};
 #[doc(hidden)]

@@ -7,7 +7,6 @@ pub mod activity;
 pub mod address;
 pub mod chunk_tree;
 pub mod cluster;
-mod compat;
 #[doc(hidden)]
 pub mod compression;
 pub mod countdown;

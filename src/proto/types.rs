@@ -15,8 +15,6 @@ use crate::level::Since;
 use crate::limits;
 use crate::status::Status;
 
-#[doc(hidden)]
-pub use crate::compat::types::*;
 
 macro_rules! id_u64 {
     ($(#[$doc:meta])* $name:ident) => {

@@ -4,7 +4,6 @@
 
 mod cgroup;
 pub mod clock;
-mod compat;
 pub mod config_file;
 pub mod discovery;
 pub mod entropy;

@@ -1,4 +1,3 @@
 //! Applications and scripts written against an earlier release keep working.
 
-mod api;
 mod interfaces;

@@ -204,8 +204,8 @@ fn layers_are_respected() {
     assert_none(findings, "a lower layer imports a higher one");
 }
 
-/// The module path of a file in a product crate. Skips the `dfs` crate and the `compat` modules,
-/// which only forward to items defined elsewhere.
+/// The module path of a file in a product crate. Skips the `dfs` crate, which only forwards to
+/// items defined elsewhere.
 fn module_of(path: &str) -> Option<imports::Module> {
     const CRATES: &[(&str, &str)] = &[
         ("src/proto/", "dfs_proto"),
@@ -217,7 +217,7 @@ fn module_of(path: &str) -> Option<imports::Module> {
         ("mount/src/", "dfs_mount"),
     ];
     let (prefix, name) = CRATES.iter().find(|(prefix, _)| path.starts_with(prefix))?;
-    let below = path.strip_prefix(prefix)?.strip_suffix(".rs").filter(|file| *file != "compat")?;
+    let below = path.strip_prefix(prefix)?.strip_suffix(".rs")?;
     let mut module = vec![name.to_string()];
     module.extend(below.split('/').map(str::to_string));
     let last = module.last()?.clone();

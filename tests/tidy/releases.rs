@@ -36,7 +36,6 @@ fn only_the_newest_level_can_be_unreleased() {
 #[test]
 fn every_release_has_its_records() {
     let exists = |path: String| root().join(path).exists();
-    let api = document("tests/compat/api.rs");
     let notes = document("src/doc/operations/upgrading.md")
         + &document("src/doc/operations/older-releases.md");
 
@@ -50,7 +49,6 @@ fn every_release_has_its_records() {
                 "save",
                 exists(format!("tests/saves/{level}{}", if level < 22 { "" } else { "-full" })),
             ),
-            ("Rust API", api.contains(&format!("\ninclude!(\"api/{commit}.rs.in\");"))),
             ("upgrade notes", notes.contains(&format!("\n## {version} "))),
         ] {
             if !is_present {

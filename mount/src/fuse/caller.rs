@@ -271,7 +271,7 @@ mod tests {
             gid: 70,
             xattrs,
             replicas: Default::default(),
-            ..crate::translate::test_attributes()
+            ..crate::fs::translate::test_attributes()
         };
         let read = OpenMode { read: true, ..OpenMode::default() };
         let both = OpenMode { write: true, ..read };
@@ -301,7 +301,7 @@ mod tests {
             .spawn()
             .unwrap();
         let root = Context { uid: 0, gid: 0, pid: container.id() };
-        let file = Attributes { mode: 0o600, uid: 7, ..crate::translate::test_attributes() };
+        let file = Attributes { mode: 0o600, uid: 7, ..crate::fs::translate::test_attributes() };
         let may_open = root.may_open(&file, OpenMode { read: true, ..OpenMode::default() });
         drop(container.stdin.take());
         container.wait().unwrap();

@@ -53,5 +53,3 @@ pub use snapshot::SnapshotLoader;
 pub use state::Namespace;
 pub use tables::{Session, SessionState, Usage};
 
-#[doc(hidden)]
-pub use crate::compat::namespace::*;

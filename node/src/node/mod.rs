@@ -34,5 +34,3 @@ pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, InjectedBug, NodeConf
 pub use io::NodeOutput;
 pub(crate) use saver::Saver;
 
-#[doc(hidden)]
-pub use crate::compat::node::*;

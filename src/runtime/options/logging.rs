@@ -73,7 +73,7 @@ fn install(level: &str, format: LogFormat, writer: BoxMakeWriter) -> Result<(), 
     use tracing_subscriber::EnvFilter;
 
     let parse = |text: &str| {
-        EnvFilter::try_new(crate::compat::log_filter::translate(&log_level::normalize(text)))
+        EnvFilter::try_new(log_level::normalize(text))
     };
     let filter = match log_level::from_environment() {
         Some(text) => parse(&text).map_err(|error| format!("RUST_LOG='{text}': {error}"))?,

@@ -433,8 +433,8 @@ mod tests {
         let mut states = PageRequests::new();
         space.set(INO, [1, 64], true);
         let bytes = Bytes::from(vec![7; 70 * 4096 - 10]);
-        let divided = space.divide(INO, vec![(10, bytes)]);
-        let parts = divided.iter().map(|(offset, bytes)| (*offset, bytes.len()));
+        let divided = space.divide_diffs(INO, vec![Diff::plain((10, bytes))]);
+        let parts = divided.iter().map(|diff| (diff.offset, diff.bytes.len()));
         let page = 4096;
         let sixty_two = 62 * 4096;
         let reserved = [(page, 4096), (64 * page, 4096)];

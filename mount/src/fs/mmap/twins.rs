@@ -502,7 +502,9 @@ mod tests {
 
     fn changed(twins: &mut Twins, offset: u64, bytes: Vec<u8>) -> Vec<(u64, Vec<u8>)> {
         let bytes = Bytes::from(bytes);
-        let parts = twins.changed(INO, offset, &bytes);
+        let pages = twins.changed_pages(INO, offset, &bytes);
+        let parts: Vec<_> =
+            pages.iter().flat_map(Diff::runs).map(|run| (run.offset, run.bytes)).collect();
         let request = Request::Write {
             ino: INO,
             handle: HANDLE,
