@@ -46,7 +46,6 @@
 //! ```
 #![forbid(unsafe_code)]
 
-
 #[doc(inline)]
 pub use {
     dfs_client::{self as client, Client, File, FileSystem, OpenOptions, Writer},

@@ -734,7 +734,7 @@ fn response_encodings_are_stable() {
     let replied = Response::OpReply {
         replied: OpReply::Done,
         directories: Vec::new(),
-        grants: vec![Grant { ino: InodeId(2), rights: Delegation::READ }],
+        grants: vec![Grant { ino: InodeId(2), delegation: Delegation::READ }],
         term: Term(3),
         epoch: Epoch(4),
     };

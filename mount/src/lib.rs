@@ -13,4 +13,3 @@ pub mod fuse;
 #[doc(hidden)]
 pub mod internal;
 pub mod process;
-

@@ -168,7 +168,7 @@ impl Running {
                 Ok(TaskOutput::Progress(progress)) => saver.on_progress(progress),
                 Ok(TaskOutput::Notes(notes)) => {
                     // A save that finds its predecessor damaged reports that first.
-                    if let Some(why) = std::mem::replace(&mut self.notes, notes.0).warning {
+                    if let Some(why) = std::mem::replace(&mut self.notes, notes).warning {
                         tracing::warn!("the previous save {why}");
                     }
                 }

@@ -136,7 +136,7 @@ fn waiting(exposition: &mut Exposition, activity: &NodeActivity) {
         .value(&[], waiting.recalls_sent);
     exposition
         .gauge("dfs_node_client_rights", "Delegations held by clients; 0 except on the leader.")
-        .value(&[], waiting.rights);
+        .value(&[], waiting.delegations);
 }
 
 fn network(exposition: &mut Exposition, net: &Net) {
@@ -187,13 +187,13 @@ fn cluster(exposition: &mut Exposition, report: &StatusReport) {
         .value(&[], space.used);
     exposition
         .gauge("dfs_cluster_compression_saved_bytes", "Space that compression saves.")
-        .value(&[], report.findings.0.compression_saving.0);
+        .value(&[], report.findings.compression_saving);
     exposition
         .gauge("dfs_cluster_metadata_bytes", "Memory used by metadata on each metadata node.")
         .value(&[], report.namespace_bytes);
     exposition
         .gauge("dfs_cluster_metadata_limit_bytes", "Metadata size at which creates fail.")
-        .value(&[], report.findings.0.namespace_bytes_max.0);
+        .value(&[], report.findings.namespace_bytes_max);
     exposition
         .gauge("dfs_cluster_inodes", "Number of inodes of all types.")
         .value(&[], report.inodes);

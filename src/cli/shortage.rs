@@ -3,7 +3,6 @@
 
 use dfs_client::Client;
 use dfs_proto::health::{metadata_limit, percent_of_metadata};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, ROOT};
 use dfs_proto::wire::message::StatusReport;
@@ -48,13 +47,11 @@ pub fn in_cluster(client: &Client) -> Option<String> {
 
 /// Explains why the directory's quota refused a change that adds this many entries.
 pub fn in_quota(client: &Client, directory: InodeId, entries: u64) -> Option<String> {
-    let QueryReply::Quota(Needs(Some(quota))) =
-        client.query(Query::Quota(Needs(directory))).ok()?
-    else {
+    let QueryReply::Quota(Some(quota)) = client.query(Query::Quota(directory)).ok()? else {
         return None;
     };
     // Only this reply includes the file limit that follows from a quota's size.
-    let QueryReply::Space(space) = client.query(Query::SpaceIn(Needs(directory))).ok()? else {
+    let QueryReply::Space(space) = client.query(Query::SpaceIn(directory)).ok()? else {
         return None;
     };
     let files_max = quota.limits.files.unwrap_or(space.inodes + space.inodes_available);

@@ -37,7 +37,7 @@ pub struct Config {
     /// Whether writes under a write delegation are buffered and committed later. Requires `caches`.
     pub writeback: bool,
     pub timing: Timing,
-    pub sabotage: Option<InjectedBug>,
+    pub injected_bug: Option<InjectedBug>,
 }
 
 /// A bug injected to prove that the simulator detects it. Never set outside tests.
@@ -135,7 +135,7 @@ impl Config {
             caches: false,
             writeback: false,
             timing: Timing::default(),
-            sabotage: None,
+            injected_bug: None,
         }
     }
 }

@@ -30,7 +30,6 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::internal::SharingBug;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkEvent;
 use dfs_proto::peers::PeersOutput;
@@ -498,8 +497,10 @@ impl Core {
                 }
                 // Ignore these notices from non-members. A node of another cluster may answer at
                 // one of the configured addresses.
-                Notice::Stop | Notice::Leader(_) if !io.is_cluster_member(from) => {}
-                Notice::Leader(Needs((node, term))) => requests.on_leader_announced(io, node, term),
+                Notice::Stop | Notice::Leader { .. } if !io.is_cluster_member(from) => {}
+                Notice::Leader { leader: node, term } => {
+                    requests.on_leader_announced(io, node, term)
+                }
                 // The cluster is shutting down, and its data is lost with it.
                 Notice::Stop => {
                     for completed in requests.on_stop(io) {
@@ -696,7 +697,7 @@ impl Core {
     fn on_session_renewed(&mut self, result: Result<Response, Status>) {
         let cluster = &mut self.cluster;
         match result {
-            Ok(Response::Suspended(Needs(suspension))) => {
+            Ok(Response::Suspended(suspension)) => {
                 let request = self.calls.on_suspended(cluster, suspension, &mut self.salvage);
                 let Cluster { io, requests, .. } = cluster;
                 return match request {

@@ -159,7 +159,7 @@ impl Io {
 
     /// Whether a test has injected this bug.
     pub(crate) fn has_injected_bug(&self, bug: InjectedBug) -> bool {
-        self.config.sabotage == Some(bug)
+        self.config.injected_bug == Some(bug)
     }
 
     /// Returns the deadline of a call that begins or makes progress now.

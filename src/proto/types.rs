@@ -11,10 +11,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Since;
 use crate::limits;
 use crate::status::Status;
-
 
 macro_rules! id_u64 {
     ($(#[$doc:meta])* $name:ident) => {
@@ -105,7 +103,6 @@ impl Delegation {
     pub const NAMES: Delegation = Delegation(4);
     /// On a directory: the session may cache the files in the pages that it got with this
     /// delegation, as if it had `READ` on each of them. See [`crate::wire::file_page`].
-    #[doc(hidden)]
     pub const FILES: Delegation = Delegation(8);
     /// Exported as `wire::internal::DATA_DELEGATION`.
     pub(crate) const DATA: Delegation = Delegation(16);
@@ -306,7 +303,7 @@ pub struct Attributes {
     /// Summary of which extended attributes exist.
     pub xattrs: XattrFlags,
     /// A file's replica count, or the count that new entries of a directory inherit.
-    pub replicas: Since<16, Replicas>,
+    pub replicas: Replicas,
 }
 
 /// The setuid and setgid bits of [`Attributes::mode`].

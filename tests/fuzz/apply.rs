@@ -4,7 +4,7 @@
 
 use dfs_node::namespace::{Command, LogEntry, Namespace, Raise, SnapshotLoader, SpaceLimits};
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::types::{Address, ClusterId, NodeId, RequestNumber, SessionId, Timestamp, UploadId};
 use dfs_proto::wire::check;
 use dfs_proto::wire::fsck::Check;
@@ -59,7 +59,7 @@ impl State {
             awaited: Vec::new(),
         });
         let raise = Raise { level: Level::OWN, epoch: state.namespace.map().epoch };
-        state.apply(Command::Raise(Needs(raise)));
+        state.apply(Command::Raise(raise));
         assert_eq!(state.namespace.level(), Level::OWN);
 
         for id in 1..=3 {
@@ -79,7 +79,7 @@ impl State {
 
     fn apply(&mut self, command: Command) {
         // It is the leader that keeps a claim exclusive, which the simulation checks.
-        if let Command::Request { session, op: Op::ClaimStores(Needs(claim)), .. } = command
+        if let Command::Request { session, op: Op::ClaimStores(claim), .. } = command
             && self.namespace.exclusive_claimant(claim.ino).is_some_and(|other| other != session)
         {
             return;
@@ -154,12 +154,12 @@ impl State {
 fn make_plausible(op: &mut Op, source: &mut Source) {
     match op {
         Op::Write { patches, chunks, .. }
-        | Op::WriteIf(Needs(WriteIf { patches, chunks, .. }))
+        | Op::WriteIf(WriteIf { patches, chunks, .. })
         | Op::Compact { patches, chunks, .. } => {
             make_content_plausible(patches, chunks, source.byte())
         }
         Op::CompactFiles(files) => {
-            for file in &mut files.0 {
+            for file in files {
                 make_content_plausible(&mut file.patches, &mut file.chunks, source.byte());
             }
         }

@@ -101,7 +101,7 @@ impl World {
         let lane = if slot.is_multiple_of(2) { Lane::Control } else { Lane::Bulk };
         let Some(hello) = self.hello else { return };
         let peer = Hello { kind, sender, lane, ..hello };
-        if handshake::check_dialler(&hello, &peer).is_ok() {
+        if handshake::check_dialer(&hello, &peer).is_ok() {
             self.next_link += 1;
             let link = LinkId(self.next_link);
             self.links[slot as usize] = Some(link);

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrName};
 use dfs_proto::types::{ByteRange, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{
@@ -80,7 +79,7 @@ pub fn read(run: &mut Run, client: Pid, ino: InodeId) -> Bytes {
 }
 
 pub fn fork(source: InodeId, parent: InodeId, name: Name) -> Call {
-    Call::Op(Op::Fork(Needs(Fork::new(source, (parent, name), None))))
+    Call::Op(Op::Fork(Fork::new(source, (parent, name), None)))
 }
 
 /// An ACL that fits the mode, and also lets one user read.
@@ -121,5 +120,5 @@ pub fn get_acl(ino: InodeId) -> Call {
 }
 
 pub fn remove_tree(parent: InodeId, name: Name) -> Call {
-    Call::Op(Op::RemoveTree(Needs(RemoveTree { parent, name, required_owner: None })))
+    Call::Op(Op::RemoveTree(RemoveTree { parent, name, required_owner: None }))
 }

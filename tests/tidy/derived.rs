@@ -48,7 +48,7 @@ fn frozen_chunk_placement() {
         .collect();
     assert_eq!(all, [[5, 4], [5, 2], [2, 5], [5, 2], [2, 5], [5, 4]]);
 
-    let many = ClusterMap { has_many_groups: Since(true), ..map.clone() };
+    let many = ClusterMap { has_many_groups: true, ..map.clone() };
     let mut hash = ChunkHash::of(b"");
     hash.0[..3].copy_from_slice(&[0x21, 0x43, 0x65]);
     assert_eq!([&map, &many].map(|map| group_in(map, &hash).0), [0x321, 0x4321]);

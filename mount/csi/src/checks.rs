@@ -95,7 +95,7 @@ fn contents(client: &Client) -> Result<Vec<String>, Error> {
 
 /// Checks that the cluster can change to `nodes`, each of which contributes `memory` bytes.
 fn check_cluster(report: &StatusReport, nodes: &[Address], memory: u64) -> Result<(), String> {
-    let level = report.trees.0.level;
+    let level = report.metadata.level;
     if level > Level::OWN {
         return Err(format!(
             "the cluster runs at protocol level {}, so nodes with this image (level {}) could not \
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(check_cluster(&report, &nodes, memory), Ok(()));
         report.namespace_bytes = memory / 2;
         assert!(check_cluster(&report, &nodes, memory - 2).unwrap_err().contains("of metadata"));
-        report.trees.0.level = Level::new(Level::OWN.number() + 1);
+        report.metadata.level = Level::new(Level::OWN.number() + 1);
         assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("newer image"));
     }
 }

@@ -25,7 +25,6 @@
 
 use dfs_client::Call;
 use dfs_client::internal::Submission;
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -129,7 +128,7 @@ impl Fs {
         result: Result<dfs_client::Reply, Status>,
     ) {
         if let Ok(dfs_client::Reply::Query(reply)) = &result
-            && let QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)) = reply
+            && let QueryReply::Attributes(found) | QueryReply::Incomplete(found) = reply
         {
             if let QueryReply::Incomplete(_) = reply {
                 self.grants.late_sizes.add(found.ino);

@@ -28,7 +28,7 @@ impl Fs {
         let (core, kernel, translator) = (&self.core, &self.kernel_cache, &self.translator);
         let facts = Facts {
             now,
-            level: core.map().map(|map| map.level.0),
+            level: core.map().map(|map| map.level),
             has_lease: core.has_lease(now),
             queues_writebacks: kernel.queues_writebacks(),
             is_durable: self.environment.is_durable,

@@ -140,7 +140,7 @@ impl Fs {
         let core = MountCore::new(config.clone(), environment.clone(), now, random.next());
         let mut kernel_cache = KernelCache::new(options.relaxed);
         kernel_cache.set_timeout(config.op_timeout);
-        if config.sabotage == Some(dfs_client::InjectedBug::AttributesOvertake) {
+        if config.injected_bug == Some(dfs_client::InjectedBug::AttributesOvertake) {
             kernel_cache.inject_bug();
         }
         Fs {

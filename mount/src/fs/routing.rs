@@ -2,7 +2,6 @@
 
 use dfs_client::internal::Submission;
 use dfs_client::{Call, Event, Invalidation, Output};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -259,7 +258,7 @@ impl Fs {
 
     fn on_translator_result(&mut self, id: u64, mut result: CallResult) {
         // To apply the attributes, the kernel might wait for pages that wait for the silent mount.
-        if let Ok(dfs_client::Reply::Query(QueryReply::Incomplete(Needs(file)))) = result
+        if let Ok(dfs_client::Reply::Query(QueryReply::Incomplete(file))) = result
             && (self.translator.entry_request(id).is_some() || self.is_part_of_visit(id))
         {
             self.kernel_cache.on_visit_refused(file.ino);

@@ -35,7 +35,7 @@ pub(super) enum NextCluster {
 }
 
 pub(super) fn has_saves(report: &StatusReport) -> bool {
-    report.findings.0.saves.0.is_some()
+    report.findings.saves.is_some()
 }
 
 /// Why the cluster does not serve yet, if it has files to restore.

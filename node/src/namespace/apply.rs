@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use dfs_proto::internal::{REWRITES_SINCE, XattrRequest};
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ROOT, SessionId, Timestamp};
@@ -60,18 +59,18 @@ impl Namespace {
                 self.open_session(*session, *is_caching)
             }
             Command::EndSession { session } => self.end_session(*session, Ending::ByClient),
-            Command::AbortSession(Needs(session)) => self.end_session(*session, Ending::ByLeader),
-            Command::DescribeMount(Needs((session, origin, report))) => {
+            Command::AbortSession(session) => self.end_session(*session, Ending::ByLeader),
+            Command::DescribeMount { session, origin, report } => {
                 self.describe_mount(*session, origin, *report)
             }
             Command::ExpireSession { session } => self.expire_session(*session),
             Command::EvictSession { session } => self.evict_session(*session),
-            Command::Revoke(Needs((session, inos))) => self.revoke(*session, inos),
-            Command::SetReconnecting(Needs(session)) => self.set_reconnecting(*session),
-            Command::SetRevokeDelay(Needs((session, millis))) => {
+            Command::Revoke { session, inos } => self.revoke(*session, inos),
+            Command::SetReconnecting(session) => self.set_reconnecting(*session),
+            Command::SetRevokeDelay { session, delay_ms: millis } => {
                 self.set_revoke_delay(*session, *millis)
             }
-            Command::Resume(Needs((session, index))) => self.resume_session(*session, *index),
+            Command::Resume { session, index } => self.resume_session(*session, *index),
             Command::Request { session, number, answered_below, oldest_open_upload, op } => {
                 self.record_progress(*session, answered_below.0, *oldest_open_upload)?;
                 let result = self.request(*session, number.0, op, now);
@@ -93,7 +92,7 @@ impl Namespace {
                 self.record_replicas(*node, copies.iter().map(|&copy| copy.into()));
                 Ok(OpReply::Done)
             }
-            Command::Stored(Needs((node, copies))) => {
+            Command::Stored { node, copies } => {
                 self.record_replicas(*node, copies.iter().copied());
                 Ok(OpReply::Done)
             }
@@ -102,13 +101,13 @@ impl Namespace {
                 self.drop_locks(*session);
                 Ok(OpReply::Done)
             }
-            Command::Raise(Needs(raise)) => self.raise_level(raise),
-            Command::SetPressure(Needs((node, pressure))) => self.set_pressure(*node, *pressure),
-            Command::Retire(Needs(node)) => self.retire(*node),
-            Command::Shutdown(Needs(shutdown)) => self.advance_shutdown(*shutdown),
-            Command::PauseDrain(Needs(node)) => self.pause_drain(*node),
-            Command::SetSaves(Needs(state)) => self.set_saves(state),
-            Command::ChargeOrphans(Needs(inos)) => {
+            Command::Raise(raise) => self.raise_level(raise),
+            Command::SetPressure { node, pressure } => self.set_pressure(*node, *pressure),
+            Command::Retire(node) => self.retire(*node),
+            Command::Shutdown(shutdown) => self.advance_shutdown(*shutdown),
+            Command::PauseDrain(node) => self.pause_drain(*node),
+            Command::SetSaves(state) => self.set_saves(state),
+            Command::ChargeOrphans(inos) => {
                 inos.iter().for_each(|ino| self.charge_orphan(*ino));
                 Ok(OpReply::Done)
             }
@@ -144,7 +143,7 @@ impl Namespace {
             // outcome would stay until the session ends.
             return Err(Status::InvalidArgument);
         }
-        if let Op::Pipelined(Needs(pipelined)) = op
+        if let Op::Pipelined(pipelined) = op
             && self.has_applied(id, pipelined.dependency)
         {
             return self.request(id, number, &pipelined.op(), now);
@@ -167,9 +166,9 @@ impl Namespace {
         // Only batches and the removal of a tree can fail after they have changed something.
         if outdates_save
             && (outcome.is_ok()
-                || matches!(op, Op::Batch(_) | Op::XattrBatch(_) | Op::RemoveTree(_)))
+                || matches!(op, Op::Batch(_) | Op::XattrBatch { .. } | Op::RemoveTree(_)))
         {
-            self.header.last_change = Since(self.header.applied);
+            self.header.last_change = self.header.applied;
         }
         if let Ok(reply) = &outcome {
             self.record_save_snapshot(id, op, reply, now);
@@ -179,7 +178,8 @@ impl Namespace {
 
     /// Dispatches one client operation.
     fn execute(&mut self, session: SessionId, op: &Op, now: Timestamp) -> Result<OpReply, Status> {
-        if !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::XattrBatch(_) | Op::CompactFiles(_)) {
+        if !matches!(op, Op::Commit(_) | Op::Batch(_) | Op::XattrBatch { .. } | Op::CompactFiles(_))
+        {
             self.begin_part()?;
         }
         if let Some((ino, time)) = self.as_backdating(op) {
@@ -224,9 +224,9 @@ impl Namespace {
                 self.link(*ino, to, 0, now)
                     .inspect(|_| self.revoke_directory_delegations(&[*parent]))
             }
-            Op::StageFile(Needs(new)) => self.stage_file(session, new, now),
-            Op::StageTree(_) => self.stage_tree(session, now),
-            Op::Publish(Needs(file)) => self
+            Op::StageFile(new) => self.stage_file(session, new, now),
+            Op::StageTree => self.stage_tree(session, now),
+            Op::Publish(file) => self
                 .publish(file, now)
                 .inspect(|_| self.revoke_directory_delegations(&[file.parent])),
             Op::Unlink { parent, name } => self
@@ -253,7 +253,7 @@ impl Namespace {
                 self.check_owner(*ino, *required_owner)?;
                 self.set_attributes(*ino, set, now).inspect(|_| self.sync_snap_dir(op, now))
             }
-            Op::WriteIf(Needs(write)) => self.write_if(session, write, now),
+            Op::WriteIf(write) => self.write_if(session, write, now),
             Op::Write { ino, patches, chunks, kill_privileges } => {
                 let context = WriteContext {
                     purpose: Purpose::Write,
@@ -277,13 +277,11 @@ impl Namespace {
                 }
                 result
             }
-            Op::CompactFiles(Needs(files)) => Ok(self.compact_files(session, files)),
+            Op::CompactFiles(files) => Ok(self.compact_files(session, files)),
             Op::AcquireWrite { ino } => self.acquire(session, *ino),
-            Op::AcquireWrites(Needs(inos)) => Ok(self.acquire_all(session, inos)),
+            Op::AcquireWrites(inos) => Ok(self.acquire_all(session, inos)),
             Op::ReturnWrite { ino } => self.return_delegation(session, *ino),
-            Op::SetReservation { bytes, numbers: Since(numbers) } => {
-                self.reserve(session, *bytes, *numbers)
-            }
+            Op::SetReservation { bytes, numbers } => self.reserve(session, *bytes, *numbers),
             Op::SetLock { ino, lock } => self.set_lock(session, *ino, lock),
             Op::Allocate { ino, range, mode, kill_privileges } => {
                 self.allocate(*ino, *range, *mode, *kill_privileges, now)
@@ -316,29 +314,27 @@ impl Namespace {
             Op::Batch(batch) => {
                 self.spend_credit(session, |this| this.apply_batch(session, batch, &[]))
             }
-            Op::XattrBatch(Needs((batch, xattrs))) => {
+            Op::XattrBatch { batch, xattrs } => {
                 self.spend_credit(session, |this| this.apply_batch(session, batch, xattrs))
             }
-            Op::Fork(Needs(fork)) => {
+            Op::Fork(fork) => {
                 self.fork(fork, now).inspect(|_| self.revoke_directory_delegations(&[fork.parent]))
             }
-            Op::RemoveTree(Needs(removed)) => self
+            Op::RemoveTree(removed) => self
                 .remove_tree(removed, now)
                 .inspect(|_| self.revoke_directory_delegations(&[removed.parent])),
-            Op::Measure(Needs(ino)) => {
-                self.measure(*ino).map(|totals| OpReply::Totals(Needs(totals)))
-            }
-            Op::OpenSnapshots(Needs(ino)) => self
+            Op::Measure(ino) => self.measure(*ino).map(|totals| OpReply::Totals(totals)),
+            Op::OpenSnapshots(ino) => self
                 .open_snap_dir(*ino, now)
                 .inspect(|_| self.revoke_directory_delegations(&[*ino])),
-            Op::MarkRead(Needs(reads)) => Ok(self.mark_read(reads, now)),
-            Op::ClaimStores(Needs(claim)) => self.claim_stores(session, *claim),
-            Op::ReleaseStores(Needs(claim)) => Ok(self.release_stores(session, *claim)),
-            Op::BeginSave(_) => self.begin_save(session, now),
-            Op::SetQuota(Needs(set)) => self.set_quota(set, now),
+            Op::MarkRead(reads) => Ok(self.mark_read(reads, now)),
+            Op::ClaimStores(claim) => self.claim_stores(session, *claim),
+            Op::ReleaseStores(claim) => Ok(self.release_stores(session, *claim)),
+            Op::BeginSave => self.begin_save(session, now),
+            Op::SetQuota(set) => self.set_quota(set, now),
             // `request` unwraps it if its dependency has been applied.
             Op::Pipelined(_) => Err(Status::TooEarly),
-            Op::AdjustCredit(Needs(adjust)) => Ok(self.adjust_credit(session, adjust)),
+            Op::AdjustCredit(adjust) => Ok(self.adjust_credit(session, adjust)),
         }
     }
 

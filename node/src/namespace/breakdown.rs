@@ -132,14 +132,14 @@ impl BreakdownScan {
     fn count(&mut self, namespace: &Namespace, slot: &Slot) {
         let map = namespace.nominal_map();
         let held = self.held.entry(self.holder).or_default();
-        let reserved = slot.replicas.0.charge(slot.reserved().charge, map);
+        let reserved = slot.replicas.charge(slot.reserved().charge, map);
         match self.holder {
             Holder::Files => self.preallocated += reserved,
             _ => *held += reserved,
         }
         for hash in slot.chunks() {
             let Some(chunk) = namespace.store.chunk(&hash) else { continue };
-            let charge = chunk.replicas.0.charge(chunk.charge(), map);
+            let charge = chunk.replicas.charge(chunk.charge(), map);
             let prefix = u64::from_le_bytes(std::array::from_fn(|index| hash.0[index]));
             if chunk.references == 1 {
                 *held += charge;

@@ -31,7 +31,7 @@ impl Capacity {
     pub fn new(map: &ClusterMap, retired: &VecDeque<NodeId>, previous: u64) -> Capacity {
         let replicas = map.replicas;
         let mut members = map.members.clone();
-        if map.level.0 >= RETIREMENT_SINCE {
+        if map.level >= RETIREMENT_SINCE {
             members.retain(|member| !retired.contains(&member.id));
             members.iter_mut().for_each(|member| member.state = MemberState::Live);
         }

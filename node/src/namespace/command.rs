@@ -2,7 +2,7 @@
 //! effects that the node must act on after applying them.
 
 use dfs_proto::cluster::map::Member;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{
@@ -155,46 +155,35 @@ pub enum Command {
     /// Removes a bounded number of the locks that an ended session left behind.
     DropLocks { session: SessionId },
     /// Raises the cluster's protocol level.
-    Raise(Needs<13, Raise>),
+    Raise(Raise),
     /// Stops expecting a dead member back: it no longer counts toward the capacity or appears in
     /// `dfs status`.
-    Retire(Needs<23, NodeId>),
+    Retire(NodeId),
     /// Counts unlinked files against their quotas again, because they are still open.
-    ChargeOrphans(Needs<24, Vec<InodeId>>),
+    ChargeOrphans(Vec<InodeId>),
     /// Revokes an unresponsive session's write delegations and locks on these inodes, and suspends
     /// the session.
-    #[doc(hidden)]
-    Revoke(Needs<25, (SessionId, Vec<InodeId>)>),
+    Revoke { session: SessionId, inos: Vec<InodeId> },
     /// Resumes a suspended session whose client knows of the revocations up to this log index.
-    #[doc(hidden)]
-    Resume(Needs<25, (SessionId, u64)>),
+    Resume { session: SessionId, index: u64 },
     /// Like `Copied`, with the size of each replica.
-    #[doc(hidden)]
-    Stored(Needs<25, (NodeId, Vec<SizedReplica>)>),
+    Stored { node: NodeId, copies: Vec<SizedReplica> },
     /// Takes the next step in shutting the cluster down.
-    #[doc(hidden)]
-    Shutdown(Needs<26, Shutdown>),
+    Shutdown(Shutdown),
     /// Lets a draining member take chunks and votes again, because no other member can.
-    #[doc(hidden)]
-    PauseDrain(Needs<26, NodeId>),
+    PauseDrain(NodeId),
     /// Records how far a metadata node is over its memory budget.
-    #[doc(hidden)]
-    SetPressure(Needs<26, (NodeId, MemoryPressure)>),
+    SetPressure { node: NodeId, pressure: MemoryPressure },
     /// Replaces the state of automatic saves with its next version.
-    #[doc(hidden)]
-    SetSaves(Needs<26, SavesState>),
+    SetSaves(SavesState),
     /// See `Request::SetRevokeDelay`.
-    #[doc(hidden)]
-    SetRevokeDelay(Needs<27, (SessionId, u32)>),
+    SetRevokeDelay { session: SessionId, delay_ms: u32 },
     /// See `Request::SetReconnecting`.
-    #[doc(hidden)]
-    SetReconnecting(Needs<27, SessionId>),
+    SetReconnecting(SessionId),
     /// Records what a mount has said about itself.
-    #[doc(hidden)]
-    DescribeMount(Needs<30, (SessionId, MountOrigin, RiskReport)>),
+    DescribeMount { session: SessionId, origin: MountOrigin, report: RiskReport },
     /// Like `EndSession`, but its client has not asked for it, and may not have flushed.
-    #[doc(hidden)]
-    AbortSession(Needs<30, SessionId>),
+    AbortSession(SessionId),
 }
 
 impl Command {
@@ -202,7 +191,7 @@ impl Command {
     pub(crate) fn announced(&self) -> Option<(NodeId, Vec<HeldReplica>)> {
         match self {
             Command::Copied { node, copies } => Some((*node, copies.clone())),
-            Command::Stored(Needs((node, copies))) => {
+            Command::Stored { node, copies } => {
                 Some((*node, copies.iter().map(|&copy| copy.into()).collect()))
             }
             _ => None,
@@ -273,7 +262,7 @@ mod tests {
     fn encoding_preserves_protocol_level() {
         let time = Timestamp { seconds: 1_800_000_000, nanos: 7 };
         let raise = Raise { level: Level::new(13), epoch: Epoch(5) };
-        let raise = Command::Raise(Needs(raise));
+        let raise = Command::Raise(raise);
         let entry = LogEntry { time, command: raise.clone(), level: Level::new(13) };
         assert_eq!(LogEntry::decode(&entry.encode().unwrap(), Level::OWN), Ok(entry.clone()));
         let before = LogEntry { time: Timestamp { seconds: -5, nanos: 7 }, ..entry };

@@ -52,4 +52,3 @@ pub use ops::inode_allocator::{LastInodes, SessionInodeNumbers};
 pub use snapshot::SnapshotLoader;
 pub use state::Namespace;
 pub use tables::{Session, SessionState, Usage};
-

@@ -19,7 +19,7 @@ impl Namespace {
         node: NodeId,
         pressure: MemoryPressure,
     ) -> Result<OpReply, Status> {
-        let (map, nodes) = (&self.header.map, &mut self.header.pressure.0);
+        let (map, nodes) = (&self.header.map, &mut self.header.pressure);
         nodes.insert(node, pressure);
         nodes.retain(|node, it| *it != MemoryPressure::None && map.member(*node).is_some());
         Ok(OpReply::Done)
@@ -27,13 +27,13 @@ impl Namespace {
 
     /// The pressure that the node has reported, if it still counts.
     pub(crate) fn pressure_on(&self, node: NodeId) -> MemoryPressure {
-        let reported = self.header.pressure.0.get(&node).copied();
+        let reported = self.header.pressure.get(&node).copied();
         reported.filter(|_| can_be_under_pressure(self.map(), node)).unwrap_or_default()
     }
 
     /// The highest pressure on any node.
     pub(crate) fn pressure(&self) -> MemoryPressure {
-        let nodes = self.header.pressure.0.keys();
+        let nodes = self.header.pressure.keys();
         nodes.map(|&node| self.pressure_on(node)).max().unwrap_or_default()
     }
 

@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
@@ -62,7 +61,7 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::Copied { node, copies } => {
             copies.iter().map(|copy| Replica("recording", *node, copy.hash)).collect()
         }
-        Command::Stored(Needs((node, copies))) => {
+        Command::Stored { node, copies } => {
             copies.iter().map(|copy| Replica("recording", *node, copy.hash)).collect()
         }
         Command::LostCopies { node, items } => {
@@ -74,17 +73,19 @@ fn items_of(command: &Command) -> Vec<WorkItem> {
         Command::ExpireSession { session } => vec![Session("expiring", *session)],
         Command::EvictSession { session } => vec![Evict(*session)],
         Command::EndSession { session } => vec![Session("ending", *session)],
-        Command::AbortSession(session) => vec![Session("ending", session.0)],
-        Command::DescribeMount(described) => vec![Session("describing", described.0.0)],
-        Command::Revoke(revoke) => vec![Session("suspending", revoke.0.0)],
-        Command::SetReconnecting(session) => vec![Session("configuring", session.0)],
-        Command::SetRevokeDelay(set) => vec![Session("configuring", set.0.0)],
-        Command::Resume(resume) => vec![Session("resuming", resume.0.0)],
+        Command::AbortSession(session) => vec![Session("ending", *session)],
+        Command::DescribeMount { session, .. } => vec![Session("describing", *session)],
+        Command::Revoke { session, .. } => vec![Session("suspending", *session)],
+        Command::SetReconnecting(session) => vec![Session("configuring", *session)],
+        Command::SetRevokeDelay { session, .. } => vec![Session("configuring", *session)],
+        Command::Resume { session, .. } => vec![Session("resuming", *session)],
         Command::SetMember(member) => vec![Member("updating", member.id)],
         Command::MarkDead { node } => vec![Member("recording the death of", *node)],
-        Command::SetPressure(set) => vec![Member("recording the memory pressure on", set.0.0)],
-        Command::Retire(node) => vec![Member("retiring", node.0)],
-        Command::PauseDrain(node) => vec![Member("pausing the drain of", node.0)],
+        Command::SetPressure { node, .. } => {
+            vec![Member("recording the memory pressure on", *node)]
+        }
+        Command::Retire(node) => vec![Member("retiring", *node)],
+        Command::PauseDrain(node) => vec![Member("pausing the drain of", *node)],
         Command::Shutdown(_) => vec![Cluster("shutting down")],
         Command::CreateCluster { .. } => vec![Cluster("creating the cluster")],
         Command::SetLimits(_) => vec![Cluster("setting the metadata limits")],
@@ -110,8 +111,8 @@ fn select(entry: &LogEntry, positions: &[usize]) -> LogEntry {
         Command::LostCopies { node, items } => {
             Command::LostCopies { node: *node, items: pick(items, positions) }
         }
-        Command::Stored(Needs((node, copies))) => {
-            Command::Stored(Needs((*node, pick(copies, positions))))
+        Command::Stored { node, copies } => {
+            Command::Stored { node: *node, copies: pick(copies, positions) }
         }
         single => single.clone(),
     };

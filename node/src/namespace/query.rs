@@ -2,7 +2,6 @@
 //! that this node is the leader.
 
 use dfs_proto::internal::{extents_digest, replaced_range};
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags};
 use dfs_proto::status::Status;
@@ -71,21 +70,21 @@ impl Namespace {
     /// the node handles itself.
     pub fn query(&self, query: &Query) -> Result<QueryReply, Status> {
         match query {
-            Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
+            Query::Lookup { parent, name } | Query::LookupFile { parent, name } => {
                 match self.lookup(*parent, name) {
                     Err(Status::NotFound) if self.store.inode(*parent).is_some() => {
                         Ok(QueryReply::Absent)
                     }
-                    Ok(found) if matches!(query, Query::LookupFile(_)) => {
+                    Ok(found) if matches!(query, Query::LookupFile { .. }) => {
                         Ok(match self.layouts(&[found.ino]).pop() {
-                            Some(layout) => QueryReply::File(Needs((found, layout))),
+                            Some(layout) => QueryReply::File { attributes: found, layout },
                             None => QueryReply::Attributes(found),
                         })
                     }
                     found => found.map(QueryReply::Attributes),
                 }
             }
-            Query::Resolve { path } | Query::Find(Needs(path)) => {
+            Query::Resolve { path } | Query::Find(path) => {
                 if path.len() > limits::PATH_NAMES_MAX {
                     return Err(Status::NameTooLong);
                 }
@@ -104,53 +103,49 @@ impl Namespace {
             Query::Extents { ino, range, known_version } => {
                 self.extents(*ino, *range, *known_version)
             }
-            Query::ChunkExtents(Needs((ino, hash, slot))) => {
-                Ok(QueryReply::ChunkExtents(Needs(self.chunk_extents(*ino, hash, *slot)?)))
+            Query::ChunkExtents { ino, hash, from_slot: slot } => {
+                Ok(QueryReply::ChunkExtents(self.chunk_extents(*ino, hash, *slot)?))
             }
             Query::Layouts { files } => Ok(QueryReply::Layouts(self.layouts(files))),
             Query::Seek { ino, offset, what } => self.seek(*ino, *offset, *what),
             Query::Xattr { ino, name } => self.xattr(*ino, name),
             Query::Xattrs { ino } => self.xattrs(*ino),
-            Query::XattrSets(Needs(inos)) => {
+            Query::XattrSets(inos) => {
                 let sets = inos.iter().filter_map(|ino| self.small_xattr_set(*ino));
-                Ok(QueryReply::XattrSets(Needs(sets.collect())))
+                Ok(QueryReply::XattrSets(sets.collect()))
             }
-            Query::Origins(Needs(inos)) => {
+            Query::Origins(inos) => {
                 let origins = inos.iter().map(|ino| self.origin(*ino)).collect();
-                Ok(QueryReply::Origins(Needs(origins)))
+                Ok(QueryReply::Origins(origins))
             }
-            Query::OwnEntries(Needs(directories)) => {
-                Ok(QueryReply::OwnEntries(Needs(self.own_entries(directories))))
+            Query::OwnEntries(directories) => {
+                Ok(QueryReply::OwnEntries(self.own_entries(directories)))
             }
-            Query::OwnerAccess(Needs(ino)) => {
-                Ok(QueryReply::OwnerAccess(Needs(self.cached_owner_access(*ino))))
-            }
-            Query::Snapshots(Needs(after)) => {
-                Ok(QueryReply::Snapshots(Needs(self.list_snap_dirs(*after))))
-            }
-            Query::Quota(Needs(ino)) => Ok(QueryReply::Quota(Needs(self.quota(*ino)?))),
-            Query::QuotaPolicies(Needs(inos)) => {
+            Query::OwnerAccess(ino) => Ok(QueryReply::OwnerAccess(self.cached_owner_access(*ino))),
+            Query::Snapshots(after) => Ok(QueryReply::Snapshots(self.list_snap_dirs(*after))),
+            Query::Quota(ino) => Ok(QueryReply::Quota(self.quota(*ino)?)),
+            Query::QuotaPolicies(inos) => {
                 let found = inos.iter().filter_map(|ino| Some((*ino, self.quota_policy(*ino)?)));
-                Ok(QueryReply::QuotaPolicies(Needs(found.collect())))
+                Ok(QueryReply::QuotaPolicies(found.collect()))
             }
-            Query::SnapshotSizes(Needs(inos)) => {
+            Query::SnapshotSizes(inos) => {
                 let sizes = inos.iter().map(|ino| self.snapshot_size(*ino)).collect();
-                Ok(QueryReply::SnapshotSizes(Needs(sizes)))
+                Ok(QueryReply::SnapshotSizes(sizes))
             }
-            Query::Compare(Needs(pending)) => {
-                Ok(QueryReply::Compared(Needs(self.compare_snapshots(pending.clone()))))
+            Query::Compare(pending) => {
+                Ok(QueryReply::Compared(self.compare_snapshots(pending.clone())))
             }
             Query::Open { .. }
             | Query::Release { .. }
             | Query::Reclaim { .. }
-            | Query::Files(_)
+            | Query::Files { .. }
             | Query::SaveNow(_)
             | Query::Breakdown(_)
             | Query::Space
             | Query::SpaceIn(_)
             | Query::Sync(_)
             | Query::AwaitSilentWriters(_)
-            | Query::MountsAtRisk(_)
+            | Query::MountsAtRisk
             | Query::TestLock { .. }
             | Query::LeaveLockQueue { .. } => Err(Status::NotSupported),
         }

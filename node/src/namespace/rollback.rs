@@ -62,19 +62,19 @@ impl OldHeader {
             | Command::ChargeOrphans(_)
             | Command::LostCopies { .. }
             | Command::Copied { .. }
-            | Command::Stored(_)
+            | Command::Stored { .. }
             | Command::DropLocks { .. }
             | Command::Noop => OldHeader::Counters {
                 applied: header.applied,
                 time: header.time,
                 last_inode: header.last_inode,
                 last_range: header.last_range,
-                last_frozen: header.last_frozen.0,
-                replicas_max: header.replicas_max.0,
-                last_change: header.last_change.0,
-                last_access_update: header.last_access_update.0,
-                save_snapshots: header.save_snapshots.0.clone(),
-                partly_freed: header.partly_freed.0.clone(),
+                last_frozen: header.last_frozen,
+                replicas_max: header.replicas_max,
+                last_change: header.last_change,
+                last_access_update: header.last_access_update,
+                save_snapshots: header.save_snapshots.clone(),
+                partly_freed: header.partly_freed.clone(),
                 staged: Self::staged_entries(header, command),
             },
             _ => OldHeader::Whole(Box::new(header.clone())),
@@ -83,11 +83,11 @@ impl OldHeader {
 
     fn staged_entries(header: &Header, command: &Command) -> Vec<(InodeId, SessionId)> {
         let inos = match command {
-            Command::Request { op: Op::Publish(file), .. } => std::slice::from_ref(&file.0.ino),
+            Command::Request { op: Op::Publish(file), .. } => std::slice::from_ref(&file.ino),
             Command::Reap { inos } => inos,
             _ => &[],
         };
-        inos.iter().filter_map(|ino| Some((*ino, *header.staged.0.get(ino)?))).collect()
+        inos.iter().filter_map(|ino| Some((*ino, *header.staged.get(ino)?))).collect()
     }
 }
 
@@ -178,12 +178,12 @@ impl Namespace {
                 let header = &mut self.header;
                 (header.applied, header.time) = (applied, time);
                 (header.last_inode, header.last_range) = (last_inode, last_range);
-                (header.last_frozen.0, header.replicas_max.0) = (last_frozen, replicas_max);
-                (header.last_change.0, header.save_snapshots.0) = (last_change, save_snapshots);
-                header.last_access_update.0 = last_access_update;
-                header.partly_freed.0 = partly_freed;
-                header.staged.0.extend(staged);
-                header.staged.0.retain(|ino, _| self.store.inode(*ino).is_some());
+                (header.last_frozen, header.replicas_max) = (last_frozen, replicas_max);
+                (header.last_change, header.save_snapshots) = (last_change, save_snapshots);
+                header.last_access_update = last_access_update;
+                header.partly_freed = partly_freed;
+                header.staged.extend(staged);
+                header.staged.retain(|ino, _| self.store.inode(*ino).is_some());
                 self.access_updates.truncate(last_access_update);
             }
             OldHeader::Whole(header) => {

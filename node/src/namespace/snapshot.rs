@@ -6,7 +6,7 @@
 //! during the transfer; the store preserves the old version of any record that changes before it is
 //! sent.
 
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::status::Status;
@@ -40,7 +40,7 @@ enum Row {
     Chunk(ChunkHash, ChunkRecord),
     Session(SessionId, Session),
     Outcome(SessionId, u64, Box<Outcome>),
-    Writer(InodeId, SessionId, Since<16, InodeId>, Since<31, bool>),
+    Writer(InodeId, SessionId, InodeId, bool),
     /// The state hash of the namespace that the other rows describe. Always the last row of the
     /// stream, although not the last variant here.
     End(u64),
@@ -52,8 +52,16 @@ enum Row {
         #[serde(with = "serde_bytes")]
         value: Vec<u8>,
     },
-    Credit(Needs<24, (SessionId, InodeId, QuotaUsage)>),
-    Revocation(Needs<25, (SessionId, InodeId, Revocation)>),
+    Credit {
+        session: SessionId,
+        quota: InodeId,
+        credit: QuotaUsage,
+    },
+    Revocation {
+        session: SessionId,
+        ino: InodeId,
+        revocation: Revocation,
+    },
 }
 
 impl OutgoingSnapshot {
@@ -81,11 +89,13 @@ fn row_of(key: Key, record: Record) -> Row {
         (Key::Session(id), Record::Session(session)) => Row::Session(id, session),
         (Key::Outcome(id, number), Record::Outcome(outcome)) => Row::Outcome(id, number, outcome),
         (Key::Writer(ino), Record::Writer(Writer { session, quota, keeps_paths_open })) => {
-            Row::Writer(ino, session, Since(quota), Since(keeps_paths_open))
+            Row::Writer(ino, session, quota, keeps_paths_open)
         }
-        (Key::Credit(id, quota), Record::Credit(credit)) => Row::Credit(Needs((id, quota, credit))),
+        (Key::Credit(id, quota), Record::Credit(credit)) => {
+            Row::Credit { session: id, quota, credit }
+        }
         (Key::Revocation(id, ino), Record::Revocation(record)) => {
-            Row::Revocation(Needs((id, ino, record)))
+            Row::Revocation { session: id, ino, revocation: record }
         }
         (Key::Locks(ino), Record::Locks(table)) => Row::Locks(ino, table),
         (Key::Xattr(ino, name), Record::Xattr(value)) => {
@@ -198,7 +208,7 @@ impl SnapshotLoader {
             // Before the cluster is created, the map is empty and has 0 replicas.
             let is_map_valid = header.map.is_well_formed() || header.map.replicas == 0;
             // The state hash encodes the header at its own level, which must have all its fields.
-            if self.namespace.is_some() || !is_map_valid || header.map.level.0 < self.level {
+            if self.namespace.is_some() || !is_map_valid || header.map.level < self.level {
                 return Err(Status::Malformed);
             }
             self.namespace = Some(Box::new(Namespace::from_header(*header)));
@@ -230,13 +240,13 @@ impl SnapshotLoader {
             Row::Outcome(id, number, outcome) => {
                 store.put(Key::Outcome(id, number), Some(Record::Outcome(outcome)))
             }
-            Row::Writer(ino, session, Since(quota), Since(keeps_paths_open)) => {
+            Row::Writer(ino, session, quota, keeps_paths_open) => {
                 let writer = Writer { session, quota, keeps_paths_open };
                 store.put(Key::Writer(ino), Some(Record::Writer(writer)))
             }
             Row::Xattr { ino, name, value } => store.put_xattr(ino, &name, Some(&value)),
-            Row::Credit(Needs((id, quota, credit))) => store.put_credit(id, quota, Some(credit)),
-            Row::Revocation(Needs((id, ino, record))) => {
+            Row::Credit { session: id, quota, credit } => store.put_credit(id, quota, Some(credit)),
+            Row::Revocation { session: id, ino, revocation: record } => {
                 store.put_revocation(id, ino, Some(record))
             }
             Row::End(hash) => self.state_hash = Some(hash),

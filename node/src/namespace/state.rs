@@ -7,7 +7,7 @@ use std::time::Duration;
 use dfs_proto::cluster::map::{ClusterMap, RETIREMENT_SINCE};
 use dfs_proto::cluster::placement::PlacementTable;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
@@ -70,41 +70,41 @@ pub(super) struct Header {
     pub(super) lineage: VecDeque<ClusterId>,
     /// Counter for frozen inodes (the immutable inodes that copy-on-write forks share), which have
     /// their own number space.
-    pub(super) last_frozen: Since<16, u64>,
+    pub(super) last_frozen: u64,
     /// The highest replication factor that any directory has ever set.
-    pub(super) replicas_max: Since<16, Replicas>,
+    pub(super) replicas_max: Replicas,
     /// Dead members that the cluster no longer expects back, oldest first.
-    pub(super) retired: Since<23, VecDeque<NodeId>>,
+    pub(super) retired: VecDeque<NodeId>,
     /// See [`Namespace::nominal_capacity`].
-    pub(super) nominal_capacity: Since<23, u64>,
-    pub(super) shutdown: Since<26, Option<Shutdown>>,
+    pub(super) nominal_capacity: u64,
+    pub(super) shutdown: Option<Shutdown>,
     /// The nodes that have reported being over their memory budget.
-    pub(super) pressure: Since<26, BTreeMap<NodeId, MemoryPressure>>,
-    pub(super) saves: Since<26, SavesState>,
+    pub(super) pressure: BTreeMap<NodeId, MemoryPressure>,
+    pub(super) saves: SavesState,
     /// See [`Namespace::last_change`].
-    pub(super) last_change: Since<26, u64>,
+    pub(super) last_change: u64,
     /// See [`Namespace::revoke_delay`]. In milliseconds.
-    pub(super) revoke_delays: Since<27, BTreeMap<SessionId, u32>>,
+    pub(super) revoke_delays: BTreeMap<SessionId, u32>,
     /// See [`Namespace::save_snapshots`].
-    pub(super) save_snapshots: Since<27, BTreeSet<(SessionId, InodeId)>>,
+    pub(super) save_snapshots: BTreeSet<(SessionId, InodeId)>,
     /// See [`Namespace::is_reconnecting`].
-    pub(super) reconnecting: Since<27, BTreeSet<SessionId>>,
+    pub(super) reconnecting: BTreeSet<SessionId>,
     /// The index of the last log entry that updated access times for readers.
-    pub(super) last_access_update: Since<27, u64>,
+    pub(super) last_access_update: u64,
     /// See [`Namespace::is_partly_freed`].
-    pub(super) partly_freed: Since<27, BTreeSet<InodeId>>,
+    pub(super) partly_freed: BTreeSet<InodeId>,
     /// See [`Namespace::staged_by`].
-    pub(super) staged: Since<29, BTreeMap<InodeId, SessionId>>,
+    pub(super) staged: BTreeMap<InodeId, SessionId>,
     /// The number of each store claim; see `ops/store_claims.rs`.
-    pub(super) store_claims: Since<29, BTreeMap<(InodeId, SessionId), u64>>,
-    pub(super) mount_risks: Since<30, MountRisks>,
+    pub(super) store_claims: BTreeMap<(InodeId, SessionId), u64>,
+    pub(super) mount_risks: MountRisks,
     /// The files whose only store claim is exclusive.
-    pub(super) exclusive_claims: Since<30, BTreeSet<InodeId>>,
+    pub(super) exclusive_claims: BTreeSet<InodeId>,
 }
 
 impl Header {
     pub(super) fn capacity(&self) -> Capacity {
-        Capacity::new(&self.map, &self.retired.0, self.nominal_capacity.0)
+        Capacity::new(&self.map, &self.retired, self.nominal_capacity)
     }
 }
 
@@ -280,7 +280,7 @@ impl Namespace {
     pub(super) fn update_capacity(&mut self) {
         self.capacity = self.header.capacity();
         if self.level() >= RETIREMENT_SINCE {
-            self.header.nominal_capacity = Since(self.capacity.nominal);
+            self.header.nominal_capacity = self.capacity.nominal;
         }
     }
 

@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 
 use dfs_proto::activity::Tally;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -115,17 +114,17 @@ impl Activity {
 pub fn operation_of(request: &Request) -> Operation {
     match request {
         Request::Namespace { op, .. } => operation_of_change(op),
-        Request::Query(query) | Request::Inspect(Needs((query, _))) => operation_of_query(query),
+        Request::Query(query) | Request::Inspect { query, .. } => operation_of_query(query),
         Request::Put { .. }
         | Request::PutExisting { .. }
         | Request::PutCompressed(_)
         | Request::PutGranted(_) => Operation::Store,
         Request::Get { .. } => Operation::Fetch,
         Request::OpenSession { .. }
-        | Request::OpenEarlySession(_)
+        | Request::OpenEarlySession
         | Request::OpenLibrarySession(_)
-        | Request::SetReconnecting(_)
-        | Request::RecallProgress(_)
+        | Request::SetReconnecting
+        | Request::RecallProgress { .. }
         | Request::Renew { .. }
         | Request::RenewAfter(_)
         | Request::EndSession
@@ -133,7 +132,7 @@ pub fn operation_of(request: &Request) -> Operation {
         | Request::SetRevokeDelay(_)
         | Request::Describe(_)
         | Request::Recalled { .. }
-        | Request::ReturnRights { .. } => Operation::Session,
+        | Request::ReturnDelegations { .. } => Operation::Session,
         _ => Operation::Other,
     }
 }
@@ -145,8 +144,8 @@ fn operation_of_change(op: &Op) -> Operation {
         }
         Op::Unlink { .. } | Op::Rmdir { .. } | Op::RemoveTree(_) => Operation::Remove,
         Op::Measure(_) => Operation::Attributes,
-        Op::Pipelined(Needs(pipelined)) => operation_of_change(&pipelined.op()),
-        Op::StageFile(_) | Op::StageTree(_) => Operation::Create,
+        Op::Pipelined(pipelined) => operation_of_change(&pipelined.op()),
+        Op::StageFile(_) | Op::StageTree => Operation::Create,
         Op::Rename { .. } | Op::Publish(_) => Operation::Rename,
         Op::SetAttributes { .. }
         | Op::SetXattr { .. }
@@ -160,7 +159,7 @@ fn operation_of_change(op: &Op) -> Operation {
         | Op::CompactFiles(_)
         | Op::Allocate { .. }
         | Op::Copy { .. } => Operation::Write,
-        Op::Batch(_) | Op::XattrBatch(_) => Operation::Batch,
+        Op::Batch(_) | Op::XattrBatch { .. } => Operation::Batch,
         Op::SetLock { .. } => Operation::Lock,
         Op::AcquireWrite { .. }
         | Op::AcquireWrites(_)
@@ -168,16 +167,17 @@ fn operation_of_change(op: &Op) -> Operation {
         | Op::ClaimStores(_)
         | Op::ReleaseStores(_)
         | Op::SetReservation { .. }
-        | Op::BeginSave(_)
+        | Op::BeginSave
         | Op::AdjustCredit(_) => Operation::Session,
     }
 }
 
 fn operation_of_query(query: &Query) -> Operation {
     match query {
-        Query::Lookup { .. } | Query::LookupFile(_) | Query::Resolve { .. } | Query::Find(_) => {
-            Operation::Lookup
-        }
+        Query::Lookup { .. }
+        | Query::LookupFile { .. }
+        | Query::Resolve { .. }
+        | Query::Find(_) => Operation::Lookup,
         Query::Attributes { .. }
         | Query::Origins(_)
         | Query::OwnEntries(_)
@@ -191,13 +191,14 @@ fn operation_of_query(query: &Query) -> Operation {
         | Query::Xattrs { .. }
         | Query::XattrSets(_)
         | Query::Quota(_) => Operation::Attributes,
-        Query::ReadDirectory { .. } | Query::Files(_) | Query::Snapshots(_) | Query::Compare(_) => {
-            Operation::List
-        }
+        Query::ReadDirectory { .. }
+        | Query::Files { .. }
+        | Query::Snapshots(_)
+        | Query::Compare(_) => Operation::List,
         Query::Extents { .. }
         | Query::Layouts { .. }
         | Query::Seek { .. }
-        | Query::ChunkExtents(_) => Operation::Layout,
+        | Query::ChunkExtents { .. } => Operation::Layout,
         Query::Open { .. } | Query::Release { .. } => Operation::Open,
         Query::TestLock { .. } | Query::LeaveLockQueue { .. } => Operation::Lock,
         Query::Reclaim { .. } => Operation::Session,
@@ -205,7 +206,7 @@ fn operation_of_query(query: &Query) -> Operation {
         // clients to commit their writes.
         Query::Sync(_)
         | Query::AwaitSilentWriters(_)
-        | Query::MountsAtRisk(_)
+        | Query::MountsAtRisk
         | Query::SaveNow(_)
         | Query::Breakdown(_) => Operation::Other,
     }
@@ -218,7 +219,7 @@ pub fn inline_bytes_of_request(request: &Request) -> u64 {
     };
     match request {
         Request::Namespace {
-            op: Op::Write { patches, .. } | Op::WriteIf(Needs(WriteIf { patches, .. })),
+            op: Op::Write { patches, .. } | Op::WriteIf(WriteIf { patches, .. }),
             ..
         } => inline(patches),
         Request::Namespace { op: Op::Commit(commits), .. } => {
@@ -234,7 +235,7 @@ pub fn inline_bytes_of_response(response: &Response) -> u64 {
         Response::QueryReply { answer: QueryReply::Extents { extents, .. }, .. } => {
             extents.iter().map(|extent| inline_bytes(&extent.source)).sum()
         }
-        Response::QueryReply { answer: QueryReply::File(Needs((_, file))), .. } => {
+        Response::QueryReply { answer: QueryReply::File { layout: file, .. }, .. } => {
             file.extents.iter().map(|extent| inline_bytes(&extent.source)).sum()
         }
         Response::QueryReply { answer: QueryReply::Layouts(files), .. } => {

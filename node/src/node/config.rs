@@ -115,7 +115,7 @@ pub struct NodeConfig {
     pub start: Start,
     /// ID of this incarnation. It must never have been used. `None` draws a random one.
     pub id: Option<NodeId>,
-    pub sabotage: Option<InjectedBug>,
+    pub injected_bug: Option<InjectedBug>,
     /// The highest protocol level that this node supports. Tests lower it to emulate an older
     /// release.
     pub level: Level,
@@ -126,7 +126,7 @@ pub struct NodeConfig {
     /// the first client connects.
     pub raise_after: Duration,
     /// Maximum number of metadata nodes. Only tests lower it.
-    pub trees: usize,
+    pub metadata_nodes: usize,
 }
 
 /// See [`NodeConfig::raise_after`].
@@ -146,10 +146,10 @@ impl NodeConfig {
             rate: None,
             start,
             id: None,
-            sabotage: None,
+            injected_bug: None,
             level: Level::OWN,
             raise_after: if are_all_nodes_known { Duration::ZERO } else { RAISE_AFTER },
-            trees: limits::METADATA_NODES_MAX,
+            metadata_nodes: limits::METADATA_NODES_MAX,
         }
     }
 

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::internal::MachineKey;
 use dfs_proto::internal::SharingBug;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
 use dfs_proto::status::Status;
@@ -513,7 +512,7 @@ impl Node {
             if let Some(leader) = &mut self.leading {
                 leader.members.on_slow(io, slow);
             } else if let Some(leader) = metadata.leader() {
-                let request = Request::SlowNode(Needs(slow));
+                let request = Request::SlowNode(slow);
                 io.request(leader, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }

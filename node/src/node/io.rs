@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
 use dfs_proto::internal::SharingBug;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{
     Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken,
@@ -275,7 +275,7 @@ impl Io {
     }
 
     pub fn has_injected_bug(&self, bug: InjectedBug) -> bool {
-        self.config.sabotage == Some(bug)
+        self.config.injected_bug == Some(bug)
     }
 
     /// Returns a new random cluster ID.
@@ -417,7 +417,7 @@ impl Io {
     /// Asks a member to echo the payload.
     pub fn probe(&mut self, to: NodeId, watched: NodeId, payload: Bytes) {
         let Some(peer) = self.peer(to) else { return };
-        let request = Request::Probe(Needs(()));
+        let request = Request::Probe;
         let ticket = self.links.request(self.now, &peer, request, payload, PROBE_TIMEOUT);
         self.purposes.insert(ticket, Purpose::Probe { to, watched });
     }
@@ -680,7 +680,7 @@ impl Io {
     pub fn announce_leader(&mut self, leader: NodeId, term: Term) {
         if term > self.announced && self.config.level >= LEADER_ANNOUNCED_SINCE {
             self.announced = term;
-            let notice = Notice::Leader(Needs((leader, term)));
+            let notice = Notice::Leader { leader, term };
             let links = self.client_links(None, |peer| peer.level >= LEADER_ANNOUNCED_SINCE);
             for link in links.collect::<Vec<_>>() {
                 self.send_notice(link, notice.clone());

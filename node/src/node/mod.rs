@@ -33,4 +33,3 @@ pub(crate) use config::Linger;
 pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, InjectedBug, NodeConfig, Start};
 pub use io::NodeOutput;
 pub(crate) use saver::Saver;
-

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::time::Time;
 use dfs_proto::wire::internal::saves::{Order, SaveId, SaveNotes, SaverReport, Task, TaskProgress};
 
@@ -90,13 +89,13 @@ impl Saver {
         }
         self.tried.take_if(|_| !matches!(order.task, Task::Save(_)));
         let lacks_save = match &order.task {
-            Task::Save(save) | Task::Copy(Needs(save)) => {
+            Task::Save(save) | Task::Copy(save) => {
                 self.was_current |= self.has(save);
                 !self.has(save)
             }
             Task::Inspect | Task::Restore => false,
         };
-        self.report.is_behind = Since(lacks_save && !self.was_current);
+        self.report.is_behind = lacks_save && !self.was_current;
         order.task = self.due_task(now, &order, lacks_save)?;
         self.running = Some((order.clone(), now));
         self.on_progress(TaskProgress::default());
@@ -111,7 +110,7 @@ impl Saver {
             return false;
         };
         let is_later = newest.name > save.name && newest.cluster == last.cluster;
-        (newest.name == save.name || is_later) && !newest.name.is_empty() && !notes.0.is_damaged
+        (newest.name == save.name || is_later) && !newest.name.is_empty() && !notes.is_damaged
     }
 
     fn due_task(&self, now: Time, order: &Order, lacks_save: bool) -> Option<Task> {
@@ -150,7 +149,7 @@ impl Saver {
 
     /// Whether an inspection should retry the healing. More saves would displace older ones.
     pub fn should_heal(&self) -> bool {
-        self.report.notes.0.needs_healing
+        self.report.notes.needs_healing
     }
 
     pub(crate) fn on_progress(&mut self, progress: TaskProgress) {
@@ -182,7 +181,7 @@ impl Saver {
         }
         if was_overdue {
             // Other savers may have gone on meanwhile. The next order shows that.
-            (self.was_current, self.report.is_behind) = (false, Since(true));
+            (self.was_current, self.report.is_behind) = (false, true);
         }
         self.unhealed_since = self.should_heal().then(|| self.unhealed_since.unwrap_or(now));
         if let Some(since) = self.unhealed_since {
@@ -213,7 +212,7 @@ impl Saver {
             tracing::error!("save {} has disappeared from {}", lost.name, report.directory);
             self.was_current = false;
         }
-        let before = &report.notes.0;
+        let before = &report.notes;
         if let Some(warning) = notes.warning.as_ref().filter(|_| !is_same || notes != *before) {
             tracing::warn!("save {name} {warning}");
         }
@@ -221,7 +220,7 @@ impl Saver {
         if is_same && order.task != Task::Restore && !before.is_damaged {
             notes.warning = notes.warning.or(before.warning.clone());
         }
-        report.is_behind.0 &= order.task == Task::Inspect || save.cluster != order.cluster;
-        (report.newest, report.notes) = (Some(save), Since(notes));
+        report.is_behind &= order.task == Task::Inspect || save.cluster != order.cluster;
+        (report.newest, report.notes) = (Some(save), notes);
     }
 }

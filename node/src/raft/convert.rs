@@ -11,7 +11,6 @@ use ::raft::eraftpb::{
     ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, Message,
     MessageType,
 };
-use dfs_proto::level::Since;
 use dfs_proto::limits::{self, NODES_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -239,8 +238,8 @@ pub(super) fn message_to_wire(mut message: Message) -> Option<(NodeId, RaftMessa
         context: message.context,
         sent: Time(0),
         echo: Time(0),
-        silent_ms: Since(0),
-        relay: Since::default(),
+        silent_ms: 0,
+        relay: Default::default(),
     };
     Some((NodeId(message.to), wire))
 }

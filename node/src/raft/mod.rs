@@ -33,7 +33,6 @@ use std::time::Duration;
 use ::raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 use ::raft::{Error, ProgressState, RawNode, StateRole};
 use bytes::Bytes;
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -291,12 +290,12 @@ impl RaftGroup {
             return Err(Status::Busy);
         }
         let RaftMessage { kind, term, sent, echo, reject: rejected, .. } = message;
-        let relay = message.relay.0.clone();
+        let relay = message.relay.clone();
         self.note_term_leader();
         self.note_leader_halt(&message);
         let forwarded = self.messages_to_relay(&message);
         if kind == RaftKind::VoteResponse && !rejected {
-            let heard = now - Duration::from_millis(message.silent_ms.0);
+            let heard = now - Duration::from_millis(message.silent_ms);
             self.voters_leader_contact = self.voters_leader_contact.max(heard);
         }
         let stepped = self.step(kind, convert::message_from_wire(self.me, from, message));
@@ -305,7 +304,7 @@ impl RaftGroup {
             && (raft.leader_id, raft.term) == (from.0, term);
         // A `Gathered` message was delayed and relayed by a follower of an older release (see
         // `relay`), so it does not show that the leader is still alive.
-        if is_from_leader && !matches!(relay, Relay::Gathered(_)) {
+        if is_from_leader && !matches!(relay, Relay::Gathered) {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.leader_lease.on_leader(term, from, sent);
             self.leader_contact = self.now;
@@ -774,7 +773,7 @@ impl RaftGroup {
         message.sent = self.now;
         message.echo = self.leader_lease.echo_for(message.term, to);
         if message.kind == RaftKind::VoteResponse && self.observed_state.1 != StateRole::Leader {
-            message.silent_ms = Since(self.now.since(self.leader_contact).as_millis() as u64);
+            message.silent_ms = self.now.since(self.leader_contact).as_millis() as u64;
         }
         self.outputs.push_back(Output::Send { to, message });
     }

@@ -12,7 +12,7 @@
 //!   an older release has batched several messages.
 
 use ::raft::StateRole;
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::message::{RaftKind, RaftMessage, Relay};
@@ -31,7 +31,7 @@ impl RaftGroup {
     /// leader, so an `Append` of the current term must come from the leader that this node follows.
     /// Any other relayed message cannot be attributed, and fails with `Conflict`.
     pub(super) fn origin(&self, sender: NodeId, message: &RaftMessage) -> Result<NodeId, Status> {
-        if !matches!(message.relay.0, Relay::Passed | Relay::Gathered(_)) {
+        if !matches!(message.relay, Relay::Passed | Relay::Gathered) {
             return Ok(sender);
         }
         let raft = &self.node.raft;
@@ -45,12 +45,12 @@ impl RaftGroup {
     /// Each keeps the leader's send time, because the recipient echoes that time to renew the
     /// leader lease.
     pub(super) fn messages_to_relay(&self, message: &RaftMessage) -> Vec<Output> {
-        let (RaftKind::Append, Relay::To(recipients) | Relay::Later(Needs(recipients))) =
-            (message.kind, &message.relay.0)
+        let (RaftKind::Append, Relay::To(recipients) | Relay::Later(recipients)) =
+            (message.kind, &message.relay)
         else {
             return Vec::new();
         };
-        let relayed = RaftMessage { relay: Since(Relay::Passed), ..message.clone() };
+        let relayed = RaftMessage { relay: Relay::Passed, ..message.clone() };
         let recipients = recipients.iter().filter(|to| **to != self.me);
         recipients.map(|&to| Output::Send { to, message: relayed.clone() }).collect()
     }

@@ -656,7 +656,7 @@ pub(super) fn plan_chunk(
     let mut targets = order.iter().take(needed);
     let surplus = chunk.holders.iter().filter(|&&holder| map.is_live(holder)).count() > needed;
     if chunk.sole_zone(map).is_some() {
-        let candidates = if map.level.0 >= ANY_SECOND_ZONE_SINCE { order.len() } else { needed };
+        let candidates = if map.level >= ANY_SECOND_ZONE_SINCE { order.len() } else { needed };
         let mut candidates = order.iter().take(candidates);
         if let Some(node) = candidates.find(|&&node| chunk.gains_zone_on(map, node) && fits(node)) {
             backlog.misplaced += 1;

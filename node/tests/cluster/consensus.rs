@@ -38,7 +38,7 @@ fn halted_voters_elect_leader_during_membership_change() {
 #[test]
 fn a_removed_voter_with_a_higher_term_becomes_a_data_node() {
     let mut world = world_with_nodes(336, 8);
-    world.run_until("the newest level", |world| world.node(1).map().level.0 == Level::OWN);
+    world.run_until("the newest level", |world| world.node(1).map().level == Level::OWN);
     (9..=10).for_each(|port| world.join(port, &[1]));
     world.run(Duration::from_secs(8));
     let leader = world.leader().unwrap();

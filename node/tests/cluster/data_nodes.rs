@@ -23,13 +23,13 @@ fn with_injected_bug(seed: u64, injected_bug: Option<InjectedBug>) -> World {
     world.start(1, Start::Bootstrap { replicas: 2 });
     [2, 3].into_iter().for_each(|port| world.join(port, &[1]));
     world.run_until("the latest protocol level", |world| {
-        world.nodes.values().all(|(node, _)| node.map().level.0 == Level::OWN)
+        world.nodes.values().all(|(node, _)| node.map().level == Level::OWN)
     });
     [4, 5].into_iter().for_each(|port| world.join(port, &[1, 2]));
     world.run_until("all ready", World::all_ready);
     assert!([4, 5].iter().all(|&port| is_data_node(&world, port)));
-    let is_store = |port| world.node(port).report().trees.0.is_store.0;
-    assert!((1..=5).filter(|&port| is_store(port)).eq([4, 5]));
+    let is_data_node = |port| world.node(port).report().metadata.is_data_node;
+    assert!((1..=5).filter(|&port| is_data_node(port)).eq([4, 5]));
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     world
 }
@@ -371,7 +371,7 @@ fn false_claim_triggers_no_fetch() {
 }
 
 /// A delayed heartbeat, sent before the node became a voter, tells it to be a data node
-/// (`NodeRole::Nothing`). The node must keep its namespace.
+/// (`NodeRole::Data`). The node must keep its namespace.
 #[test]
 fn stale_heartbeat_does_not_demote_voter() {
     let mut world = World::three_nodes(410);
@@ -381,12 +381,12 @@ fn stale_heartbeat_does_not_demote_voter() {
     world.paused = Some(leader);
     world.run(Duration::from_secs(3));
     let epoch = world.node(others[1]).map().epoch;
-    let standing = Since(MembershipInfo { keeps: NodeRole::Nothing, ..MembershipInfo::default() });
+    let membership = MembershipInfo { role: NodeRole::Data, ..MembershipInfo::default() };
     let term = Term(u64::MAX);
-    let tree = Since(MetadataDirective::default());
+    let directive = MetadataDirective::default();
     let sent = world.now;
     let low_on_space = Vec::new();
-    let ping = Request::Ping { term, epoch, sent, low_on_space, tree, standing };
+    let ping = Request::Ping { term, epoch, sent, low_on_space, directive, membership };
     receive(&mut world, others[1], leader, ping);
     assert!(world.node(others[1]).namespace().applied() > 0);
 }

@@ -7,7 +7,7 @@ use super::*;
 pub(super) const POISON: &str = "dfs-test-panic";
 
 fn level(world: &World, port: u16) -> Level {
-    world.node(port).map().level.0
+    world.node(port).map().level
 }
 
 /// Whether all nodes have applied the same entries and are in the same state.
@@ -95,7 +95,7 @@ fn panic_on_all_nodes_fails_one_operation() {
     assert_eq!(world.lookup(POISON), Err(Status::NotFound));
     assert_eq!(ids, world.nodes.values().map(|(node, _)| node.id()).collect::<Vec<_>>());
     let report = world.node(world.leader().unwrap()).report();
-    assert!(report.trees.0.skipped > 0);
+    assert!(report.metadata.skipped > 0);
 }
 
 #[test]
@@ -113,11 +113,11 @@ fn node_resyncs_after_local_panic() {
         world.run_until("equal states", states_match);
         world.run_until("no node has halted", |world| {
             let report = world.node(world.leader().unwrap_or(1)).report();
-            report.from_leader && report.members.iter().all(|one| !one.tree.0.is_halted)
+            report.from_leader && report.members.iter().all(|one| !one.metadata.is_halted)
         });
         assert_eq!(world.lookup(POISON), Ok(ino));
         assert_eq!(world.node(1).map().members.len(), 3, "no node had to rejoin");
-        assert!(world.nodes.values().all(|(node, _)| node.report().trees.0.skipped == 0));
+        assert!(world.nodes.values().all(|(node, _)| node.report().metadata.skipped == 0));
     }
 }
 

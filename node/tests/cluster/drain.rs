@@ -357,7 +357,7 @@ fn hands_off_chunks_in_nearly_full_cluster() {
     // nodes can still hold this many bytes, although they would not grant a new reservation this
     // large.
     let bytes = world::MEMORY + (16 << 20);
-    world.op(Op::SetReservation { bytes, numbers: Since(0) }).unwrap();
+    world.op(Op::SetReservation { bytes, numbers: 0 }).unwrap();
     // Briefly suspend one of the nodes that must take replicas.
     world.paused = (1..=3).find(|&port| port != leader);
     leave(&mut world, 4);

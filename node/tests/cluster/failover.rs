@@ -115,7 +115,7 @@ fn dead_session_blocks_only_inodes_it_may_cache() {
     let write_delegated = world.create("b", false);
     assert!(matches!(
         world.op(Op::AcquireWrite { ino: write_delegated }),
-        Ok(OpReply::WriteRight { granted: true, .. })
+        Ok(OpReply::WriteDelegation { granted: true, .. })
     ));
     let create_delegated =
         |world: &mut World, directory: InodeId, text: &str, new_kind: NewKind| {
@@ -152,7 +152,7 @@ fn write_delegation_survives_failover() {
     let (mut world, ino) = two_caching_sessions(34);
     assert!(matches!(
         world.op(Op::AcquireWrite { ino }),
-        Ok(OpReply::WriteRight { granted: true, .. })
+        Ok(OpReply::WriteDelegation { granted: true, .. })
     ));
     world.replace_leader();
     renew(&mut world);
@@ -242,7 +242,7 @@ fn new_leader_replies_to_logged_operation() {
 fn no_lease_while_revocation_is_pending() {
     for has_lock in [false, true] {
         let (mut world, ino) = two_caching_sessions(37);
-        world.call(Request::SetRevokeDelay(dfs_proto::level::Needs(4000))).unwrap();
+        world.call(Request::SetRevokeDelay(4000)).unwrap();
         let exclusive = lock(ino, 0, Some(LockMode::Exclusive));
         let (taken, wanted) = if has_lock {
             (exclusive.clone(), world.request(exclusive))
@@ -252,7 +252,7 @@ fn no_lease_while_revocation_is_pending() {
         let replied = world.op(taken).unwrap();
         assert!(matches!(
             replied,
-            OpReply::WriteRight { granted: true, .. } | OpReply::Lock(LockOutcome::Granted)
+            OpReply::WriteDelegation { granted: true, .. } | OpReply::Lock(LockOutcome::Granted)
         ));
         world.run(limits::SESSION_LEASE + Duration::from_secs(1));
         let leader = world.leader().unwrap();

@@ -1,6 +1,5 @@
 //! Garbage collection of removed directory trees.
 
-use dfs_proto::level::Needs;
 use dfs_proto::wire::namespace::{NewKind, RemoveTree};
 
 use super::*;
@@ -32,7 +31,7 @@ fn removed_directories_are_freed_whatever_their_size() {
         for number in 0..sizes.len() {
             let name = name(&format!("tree{number}"));
             let removal = RemoveTree { parent: ROOT, name, required_owner: None };
-            world.op(Op::RemoveTree(Needs(removal))).unwrap();
+            world.op(Op::RemoveTree(removal)).unwrap();
         }
         let is_empty = |world: &World| world.node(1).namespace().usage().inodes == 1;
         world.run_until(&format!("freeing directories of {sizes:?} entries"), is_empty);
@@ -59,7 +58,7 @@ pub fn create_tree(world: &mut World, directories: u32, file_kind: NewKind) {
 
 pub fn remove_tree(world: &mut World) {
     let removal = RemoveTree { parent: ROOT, name: name("tree"), required_owner: None };
-    world.op(Op::RemoveTree(Needs(removal))).unwrap();
+    world.op(Op::RemoveTree(removal)).unwrap();
 }
 
 /// Most of these files are in their grace period when the leader first visits them.
@@ -88,6 +87,6 @@ fn removal_returns_after_outside_link_counts_are_updated() {
         world.op(Op::Link { ino, parent, name: name("link") }).unwrap();
     }
     let removal = RemoveTree { parent: ROOT, name: name("tree"), required_owner: None };
-    world.op(Op::RemoveTree(Needs(removal))).unwrap();
+    world.op(Op::RemoveTree(removal)).unwrap();
     assert_eq!(world.node(1).namespace().attributes(ino).unwrap().links, 1);
 }

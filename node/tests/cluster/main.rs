@@ -32,7 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_node::node::Start;
 use dfs_proto::cluster::map::{MemberState, voters_wanted};
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, LinkEvent};
 use dfs_proto::peers::Peer;
@@ -591,7 +591,11 @@ fn delegation_return_on_old_connection_is_ignored() {
     let id = world.node(leader).id();
     send(&mut world, None, lookup.clone());
     world.run(Duration::from_millis(50));
-    send(&mut world, None, Request::ReturnRights { rights: vec![(ROOT, Delegation::NAMES)] });
+    send(
+        &mut world,
+        None,
+        Request::ReturnDelegations { delegations: vec![(ROOT, Delegation::NAMES)] },
+    );
     let (_, (_, late)) = world.queue.pop_last().unwrap();
     // The client switches to the connection dialed by node ID and gets the delegation again. The
     // delayed return arrives afterward.

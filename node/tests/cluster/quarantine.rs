@@ -14,7 +14,7 @@ fn inject_panic(world: &mut World, matches: Option<fn(&Command) -> bool>) {
 
 fn quarantined(world: &World) -> Vec<String> {
     let report = world.leader().map(|port| world.node(port).report());
-    report.map_or(Vec::new(), |report| report.findings.0.quarantined)
+    report.map_or(Vec::new(), |report| report.findings.quarantined)
 }
 
 /// Asserts that no node halts again, not even when quarantined work is retried.
@@ -49,13 +49,13 @@ fn files_that_cannot_be_freed_block_neither_the_cluster_nor_other_files() {
     let files = create_and_remove(&mut world, 200);
     assert_no_more_halts(&mut world);
     assert!(files.iter().all(|&ino| world.exists(ino) == (ino.0 % 2 == 0)));
-    let skipped = world.node(1).report().trees.0.skipped;
+    let skipped = world.node(1).report().metadata.skipped;
 
     world.replace_leader();
     world.reclaim(0, &[], &[]);
     assert_no_more_halts(&mut world);
     let report = world.node(world.leader().unwrap()).report();
-    assert_eq!((report.trees.0.skipped, report.findings.0.quarantined_count), (skipped, 100));
+    assert_eq!((report.metadata.skipped, report.findings.quarantined_count), (skipped, 100));
     world.run(Duration::from_secs(130));
     let problems = health::problems(&world.node(world.leader().unwrap()).report(), None);
     assert!(problems.iter().any(|problem| problem.code == health::Code::GarbageStuck));

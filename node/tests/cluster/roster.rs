@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dfs_proto::health::{self, Code};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::InodeId;
@@ -16,9 +16,9 @@ use super::world::{CLIENT, OTHER, World, renewal};
 /// Lists the sessions as `OTHER`.
 fn sessions(world: &mut World, ino: Option<InodeId>) -> Vec<SessionReport> {
     world.current_client = OTHER;
-    let response = world.call(Request::Sessions(Needs(ino)));
+    let response = world.call(Request::Sessions(ino));
     world.current_client = CLIENT;
-    let Ok(Response::Sessions(Needs(sessions))) = response else { panic!("{response:?}") };
+    let Ok(Response::Sessions(sessions)) = response else { panic!("{response:?}") };
     sessions
 }
 
@@ -44,7 +44,7 @@ fn lists_sessions_with_descriptions_and_locks() {
     }
     let description = ClientDescription { program: "job".into(), ..Default::default() };
     world.call(renewal(1)).unwrap();
-    world.call(Request::Describe(Needs(Box::new(description.clone())))).unwrap();
+    world.call(Request::Describe(Box::new(description.clone()))).unwrap();
 
     let [listed] = &sessions(&mut world, None)[..] else { panic!("expected one session") };
     assert!(listed.is_reachable);
@@ -85,7 +85,7 @@ fn status_lists_contended_paths() {
     let mut world = World::three_nodes(36);
     let [wanted, own] = ["wanted", "own"].map(|name| world.create(name, false));
     let contended = |world: &World| {
-        let paths = world.node(world.leader().unwrap()).report().findings.0.contended.0;
+        let paths = world.node(world.leader().unwrap()).report().findings.contended;
         paths.into_iter().map(|one| one.path).collect::<Vec<_>>()
     };
     lock_byte(&mut world, wanted, 0);

@@ -1,6 +1,5 @@
 //! The stack that a node needs for the deepest subtrees.
 
-use dfs_proto::level::Needs;
 use dfs_proto::wire::namespace::{Fork, NewKind};
 
 use super::*;
@@ -20,17 +19,17 @@ fn fork_and_measure_deep_subtrees() {
     for depth in 0..1002 {
         directories.push(mkdir(&mut world, directories[depth]));
     }
-    let fork = |source| Op::Fork(Needs(Fork::new(source, (ROOT, name("copy")), None)));
+    let fork = |source| Op::Fork(Fork::new(source, (ROOT, name("copy")), None));
 
     assert_eq!(world.op(fork(directories[1])), Err(Status::Loop));
-    assert_eq!(world.op(Op::Measure(Needs(directories[1]))), Err(Status::Loop));
+    assert_eq!(world.op(Op::Measure(directories[1])), Err(Status::Loop));
 
     world.op(fork(directories[7])).unwrap();
     let copy = world.lookup("copy").unwrap();
     let child = |parent: &InodeId| world.node(1).namespace().child(*parent, &name("d"));
     let deepest = std::iter::successors(Some(copy), child).last().unwrap();
     mkdir(&mut world, deepest);
-    assert!(matches!(world.op(Op::Measure(Needs(copy))), Ok(OpReply::Totals(_))));
+    assert!(matches!(world.op(Op::Measure(copy)), Ok(OpReply::Totals(_))));
 }
 
 fn mkdir(world: &mut World, directory: InodeId) -> InodeId {

@@ -175,7 +175,7 @@ fn shutdown_reaches_a_node_that_was_declared_dead() {
 #[test]
 fn shutdown_needs_a_quorum() {
     let mut world = World::three_nodes(8);
-    world.run_until("the newest level", |world| world.node(1).map().level.0 == Level::OWN);
+    world.run_until("the newest level", |world| world.node(1).map().level == Level::OWN);
     let leader = world.leader().unwrap();
     followers(&world).into_iter().for_each(|port| world.kill(port));
     world.send(CLIENT, leader, Request::Shutdown, Bytes::new());

@@ -73,8 +73,8 @@ fn raft(kind: RaftKind, term: u64) -> Notice {
         context: Bytes::from_static(b"CampaignTransfer"),
         sent: Time(0),
         echo: Time(0),
-        silent_ms: Since(0),
-        relay: Since::default(),
+        silent_ms: 0,
+        relay: Default::default(),
     })
 }
 
@@ -284,7 +284,7 @@ fn dead_sessions_do_not_block_new_ones() {
     use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
     let mut world = World::three_nodes(76);
     let leader = world.leader().unwrap();
-    let open = Request::OpenLibrarySession(dfs_proto::level::Needs(false));
+    let open = Request::OpenLibrarySession(false);
     let workers = LIBRARY_SESSIONS_MAX + 20;
     open_sessions(&mut world, 0..workers, &open);
     assert_eq!(world.node(leader).namespace().sessions().len(), LIBRARY_SESSIONS_MAX);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_node::node::{InjectedBug, Node, NodeConfig, NodeOutput, Start};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{
     Hello, Lane, LinkAction, LinkEvent, LinkId, NO_LISTENER, ProcessKind, SessionToken,
@@ -169,9 +169,9 @@ impl World {
         self.seed += 1;
         let config = NodeConfig {
             level: self.level,
-            trees: self.metadata_nodes,
+            metadata_nodes: self.metadata_nodes,
             zone: self.zone.into(),
-            sabotage: self.injected_bug,
+            injected_bug: self.injected_bug,
             ..NodeConfig::new(advertised, self.memory, start)
         };
         let node = create(config, self.now, self.wall(port), self.seed * 7919);
@@ -304,8 +304,8 @@ impl World {
             return self.schedule(from, down(Status::Disconnected, Some(NO_LISTENER)));
         };
         let answer = handshake::answer(identity, hello.lane);
-        let accepted = handshake::check_dialler(identity, &hello);
-        if let Err(mismatch) = handshake::check_accepter(&hello, &answer) {
+        let accepted = handshake::check_dialer(identity, &hello);
+        if let Err(mismatch) = handshake::check_acceptor(&hello, &answer) {
             return self.schedule(from, down(mismatch.reason, mismatch.wrong_node));
         }
         if accepted.is_err() {
@@ -491,7 +491,7 @@ impl World {
             let request = self.request(op.clone());
             match self.call(request) {
                 Ok(Response::OpReply { replied, .. }) => return Ok(replied),
-                Ok(Response::Relinked(Needs((replied, ..)))) => return Ok(replied),
+                Ok(Response::Relinked { replied, .. }) => return Ok(replied),
                 Ok(other) => panic!("{other:?}"),
                 Err(Status::MissingReceipts) if self.now < end => {
                     self.run(Duration::from_millis(50))
@@ -511,12 +511,12 @@ impl World {
     /// Sends a reclaim, which reports the current client's open files and delegations to the
     /// leader. It is addressed to the current Raft term minus `back`. Each open has sequence number
     /// 0, as if the file had been opened by its create.
-    pub fn reclaim(&mut self, back: u64, open: &[InodeId], rights: &[(InodeId, Delegation)]) {
+    pub fn reclaim(&mut self, back: u64, open: &[InodeId], delegations: &[(InodeId, Delegation)]) {
         let term = Term(self.node(self.leader().unwrap()).leader_term().unwrap().0 - back);
         self.query(Query::Reclaim {
             term,
             open: open.iter().map(|ino| (*ino, 0)).collect(),
-            rights: rights.to_vec(),
+            delegations: delegations.to_vec(),
             last: true,
         })
         .unwrap();

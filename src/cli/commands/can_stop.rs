@@ -121,7 +121,7 @@ fn stop_blocker(report: &StatusReport, member: &MemberReport, stop: Stop) -> Opt
     if let Some(reason) = quorum_blocker(report, member) {
         return Some(reason);
     }
-    if report.trees.0.level > Level::OWN {
+    if report.metadata.level > Level::OWN {
         return Some(
             "the local binaries are older than the cluster, so a node restarted with them could \
             not join; install a newer release"
@@ -132,7 +132,7 @@ fn stop_blocker(report: &StatusReport, member: &MemberReport, stop: Stop) -> Opt
     if stop == Stop::Immediate && member.recorded_chunks > 0 && report.replicas < 2 {
         return Some(format!("it holds the only replica of {} chunks", member.recorded_chunks));
     }
-    if let (Stop::Immediate, count @ 1..) = (stop, member.unreplicated_chunks.0) {
+    if let (Stop::Immediate, count @ 1..) = (stop, member.unreplicated_chunks) {
         return Some(format!(
             "it holds {count} chunks of single-replica directories; `dfs drain`, Ctrl-C or \
             SIGTERM moves them first"
@@ -151,7 +151,7 @@ fn stop_blocker(report: &StatusReport, member: &MemberReport, stop: Stop) -> Opt
         ));
     }
     if member.recorded_chunks > 0 && repair.weak_chunks > 0 {
-        let next = match report.findings.0.blocked_chunks {
+        let next = match report.findings.blocked_chunks {
             0 => "repair is running",
             _ => "there is not enough space to repair them, so add a node or remove files",
         };
@@ -203,8 +203,8 @@ pub mod tests {
             resident: 0,
             scrubbed,
             silent_ms,
-            tree: Default::default(),
-            is_store: Default::default(),
+            metadata: Default::default(),
+            is_data_node: Default::default(),
             unreplicated_chunks: Default::default(),
         }
     }
@@ -235,7 +235,7 @@ pub mod tests {
                 voter_sets: vec![(1..=3).map(NodeId).collect()],
                 ..RecoveryState::default()
             },
-            trees: Default::default(),
+            metadata: Default::default(),
         }
     }
 
@@ -252,7 +252,7 @@ pub mod tests {
     #[test]
     fn graceful_stop_allows_single_replicas_that_fit_elsewhere() {
         let single: [fn(&mut StatusReport); 2] =
-            [|report| report.replicas = 1, |report| report.members[1].unreplicated_chunks.0 = 1];
+            [|report| report.replicas = 1, |report| report.members[1].unreplicated_chunks = 1];
         for single in single {
             assert_ne!(reason(single), "");
             assert_eq!(reason_for(Stop::Graceful, single), "");
@@ -267,8 +267,8 @@ pub mod tests {
     #[test]
     fn refuses_if_local_binaries_are_too_old() {
         let newer = Level::new(Level::OWN.number() + 1);
-        assert!(reason(|report| report.trees.0.level = newer).contains("older than the cluster"));
-        assert_eq!(reason(|report| report.trees.0.level = Level::OWN), "");
+        assert!(reason(|report| report.metadata.level = newer).contains("older than the cluster"));
+        assert_eq!(reason(|report| report.metadata.level = Level::OWN), "");
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use dfs_proto::health::{metadata_limit, percent_of_metadata};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::wire::internal::breakdown::Breakdown;
 use dfs_proto::wire::message::StatusReport;
@@ -57,8 +56,8 @@ pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failur
 fn breakdown(store: &Store, applied: u64) -> Result<Breakdown, Status> {
     for _ in 0..SCAN_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         interrupt::check()?;
-        match store.client().query(Query::Breakdown(Needs(applied)))? {
-            QueryReply::Breakdown(Needs(breakdown)) => return Ok(breakdown),
+        match store.client().query(Query::Breakdown(applied))? {
+            QueryReply::Breakdown(breakdown) => return Ok(breakdown),
             _ => std::thread::sleep(POLL_INTERVAL),
         }
     }
@@ -80,7 +79,7 @@ pub fn space_text(space: &Space, report: Option<&StatusReport>) -> String {
         ("MLIMIT", known(report.and_then(metadata_limit).map(size_text))),
         ("MUSE%", known(report.map(|report| format!("{}%", percent_of_metadata(report))))),
     ];
-    let saving = report.map_or(0, |report| report.findings.0.compression_saving.0);
+    let saving = report.map_or(0, |report| report.findings.compression_saving);
     let columns = columns.into_iter().chain((saving > 0).then(|| ("SAVED", size_text(saving))));
     let (head, row) = columns.map(|(head, cell)| (head.to_string(), cell)).unzip();
     table(&[head, row])
@@ -96,7 +95,7 @@ pub fn space_json(space: &Space, report: Option<&StatusReport>) -> Value {
         "inodes_available": space.inodes_available,
         "metadata_used": report.map(|report| report.namespace_bytes),
         "metadata_limit": report.and_then(metadata_limit),
-        "compression_saving": report.map(|report| report.findings.0.compression_saving.0),
+        "compression_saving": report.map(|report| report.findings.compression_saving),
     })
 }
 

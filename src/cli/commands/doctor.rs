@@ -274,13 +274,13 @@ fn check_updatedb(settings: &str) -> Option<Finding> {
 /// Compares this program's protocol level with the cluster's. Different levels work together, but
 /// without the features of the newer one.
 fn check_levels(report: &StatusReport) -> Finding {
-    let (own, cluster) = (Level::OWN.number(), report.trees.0.level.number());
+    let (own, cluster) = (Level::OWN.number(), report.metadata.level.number());
     // Only the leader knows the members' levels.
     let is_older = |member: &&MemberReport| {
         report.from_leader
             && member.member.state != MemberState::Dead
             && member.silent_ms.is_some()
-            && member.tree.0.level < Level::OWN
+            && member.metadata.level < Level::OWN
     };
     let older = report.members.iter().filter(is_older);
     let older: Vec<String> = older.map(|member| member.member.address.to_string()).collect();
@@ -501,7 +501,7 @@ mod tests {
     fn compares_protocol_levels() {
         let at = |level: u16| {
             let mut report = StatusReport::default();
-            report.trees.0.level = Level::new(level);
+            report.metadata.level = Level::new(level);
             text(&check_levels(&report))
         };
         let own = Level::OWN.number();

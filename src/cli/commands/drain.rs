@@ -31,7 +31,7 @@ pub fn run(store: &Store, name: &str) -> Result<String, Failure> {
         Failure::new(format!("unknown node {name}; `dfs status` lists addresses and IDs"))
     })?;
     let address = &member.address;
-    let can_remove_from_map = report.trees.0.level >= RETIREMENT_SINCE;
+    let can_remove_from_map = report.metadata.level >= RETIREMENT_SINCE;
     let explain = |status| match status {
         Status::NoSpace => Failure::new(format!(
             "cannot drain {address}: the other nodes do not have enough space for the stored \
@@ -142,7 +142,7 @@ fn still_draining<'a>(
 /// Explains why a drain has not finished.
 fn drain_blocker(report: &StatusReport, member: &MemberReport) -> String {
     let chunks = member.recorded_chunks;
-    if chunks > 0 && report.findings.0.blocked_chunks > 0 {
+    if chunks > 0 && report.findings.blocked_chunks > 0 {
         return format!("it still holds {chunks} chunks, and the other nodes are full");
     }
     if chunks > 0 {

@@ -1,7 +1,6 @@
 //! Asks the cluster which mounts may have changes that it lacks, before it is stopped.
 
 use dfs_client::Client;
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::wire::internal::mount_risks::{MountAtRisk, MountState};
 use dfs_proto::wire::namespace::{Query, QueryReply};
@@ -9,8 +8,8 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 use crate::failure::short_list;
 
 pub fn list(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
-    match client.query(Query::MountsAtRisk(Needs(())))? {
-        QueryReply::MountsAtRisk(Needs(mounts)) => Ok(mounts),
+    match client.query(Query::MountsAtRisk)? {
+        QueryReply::MountsAtRisk(mounts) => Ok(mounts),
         _ => Err(Status::Malformed),
     }
 }

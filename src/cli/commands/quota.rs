@@ -3,7 +3,6 @@
 use std::iter;
 
 use dfs_client::{Error, Quota, QuotaLimits};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 use dfs_runtime::options::parse_size;
@@ -75,8 +74,7 @@ pub fn find(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
 /// from the size limit. The table does not show it, so creates would fail for no visible reason.
 fn warn_of_implied_limit(store: &Store, QuotaInfo { quota_root, quota, .. }: &QuotaInfo) {
     if let Some(Quota { directory, limits: QuotaLimits { files: None, .. }, .. }) = quota
-        && let Ok(QueryReply::Space(space)) =
-            store.client().query(Query::SpaceIn(Needs(*directory)))
+        && let Ok(QueryReply::Space(space)) = store.client().query(Query::SpaceIn(*directory))
         && space.inodes_available == 0
         && store.space().is_ok_and(|cluster| cluster.inodes_available > 0)
     {

@@ -58,7 +58,7 @@ pub fn explain(global: &Global, report: &mut StatusReport) -> Option<String> {
 
 /// Says what the newest automatic save offers after a loss of quorum.
 fn save_advice(reports: &[Seen]) -> Option<String> {
-    let known = reports.iter().filter_map(|(_, report)| report.findings.0.saves.0.as_ref());
+    let known = reports.iter().filter_map(|(_, report)| report.findings.saves.as_ref());
     let saves = known.max_by_key(|saves| &saves.state.newest.name)?;
     let (saver, name) = (saves.saver.as_ref()?, &saves.state.newest.name);
     (!name.is_empty()).then(|| {

@@ -30,7 +30,7 @@ pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
         let mut value = session_json(session);
         value["lock_count"] = session.lock_count.into();
         value["locks"] = session.locks.iter().map(lock_json).collect();
-        let removed = session.removed.0;
+        let removed = session.removed;
         value["removed_files"] = json!(removed.map(|it| it.count));
         value["removed_bytes"] = json!(removed.map(|it| it.bytes));
         let largest = removed.filter(|it| it.count > 0).map(|it| it.largest);
@@ -45,18 +45,18 @@ fn description(session: &SessionReport) -> Option<&ClientDescription> {
 }
 
 pub(super) fn address(session: &SessionReport) -> Option<&str> {
-    let logged = || Some(session.logged_origin.0.as_ref()?.address.as_str());
+    let logged = || Some(session.logged_origin.as_ref()?.address.as_str());
     session.origin.as_ref().map(|origin| origin.address.as_str()).or_else(logged)
 }
 
 fn pid(session: &SessionReport) -> Option<u32> {
-    let logged = || Some(session.logged_origin.0.as_ref()?.process.pid);
+    let logged = || Some(session.logged_origin.as_ref()?.process.pid);
     description(session).map(|description| description.pid).or_else(logged)
 }
 
 /// The client's host name, or else its address.
 pub(super) fn host(session: &SessionReport) -> Option<&str> {
-    let logged = || Some(session.logged_origin.0.as_ref()?.process.host_name.as_str());
+    let logged = || Some(session.logged_origin.as_ref()?.process.host_name.as_str());
     let name = description(session).map(|description| description.host_name.as_str());
     name.or_else(logged).filter(|name| !name.is_empty()).or_else(|| address(session))
 }
@@ -109,7 +109,7 @@ fn text(sessions: &[SessionReport]) -> String {
             session.lock_count.to_string(),
             known(if session.is_mount { mount_point(session) } else { Some("-") }),
         ]);
-        if let Some(files) = session.removed.0.filter(|files| files.count > 0) {
+        if let Some(files) = session.removed.filter(|files| files.count > 0) {
             let (bytes, ino) = files.largest;
             removed.push(vec![
                 id(session),

@@ -39,7 +39,7 @@ pub fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(
     // A failed status request must not prevent the shutdown.
     let report = store.report().ok();
     let summary = report.as_ref().map_or("the cluster".to_string(), describe);
-    let has_saver = report.as_ref().is_some_and(|report| report.findings.0.saves.0.is_some());
+    let has_saver = report.as_ref().is_some_and(|report| report.findings.saves.is_some());
     let (call, effect) = match (has_saver, no_save) {
         (false, _) => (Call::Shutdown, "All its data will be lost"),
         (true, false) => (Call::Shutdown, "Its files will be saved"),
@@ -113,7 +113,7 @@ fn explain(store: &Store, status: Status) -> Failure {
 /// the members that were declared dead, because they may only be cut off.
 pub fn await_exit(report: &StatusReport, secret: Option<SecretFile>) -> Result<(), Failure> {
     let members = report.members.iter().map(|report| &report.member);
-    let members = members.filter(|member| !report.findings.0.departed.0.contains(&member.id));
+    let members = members.filter(|member| !report.findings.departed.contains(&member.id));
     let mut nodes: Vec<Address> = members.map(|member| member.address.clone()).collect();
     let mut timeout = Timeout::new(EXIT_TIMEOUT).with_step(EXIT_TIMEOUT);
     loop {

@@ -5,7 +5,6 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use dfs_client::{Client, Totals};
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
@@ -55,8 +54,8 @@ pub fn list(store: &Store, below: Option<&TreePath>) -> Result<Vec<Snapshot>, Fa
     let mut all = Vec::new();
     let mut after = InodeId(0);
     loop {
-        let found = match client.query(Query::Snapshots(Needs(after))) {
-            Ok(QueryReply::Snapshots(Needs(found))) => found,
+        let found = match client.query(Query::Snapshots(after)) {
+            Ok(QueryReply::Snapshots(found)) => found,
             // The cluster's protocol level predates snapshots.
             Err(Status::NotSupported) => break,
             other => {
@@ -146,10 +145,8 @@ fn measure(
 fn sizes(client: &Client, roots: &[InodeId]) -> Result<Vec<SnapshotSize>, Status> {
     let mut all = Vec::new();
     for batch in roots.chunks(SNAPSHOT_BATCH_MAX) {
-        match client.query(Query::SnapshotSizes(Needs(batch.to_vec())))? {
-            QueryReply::SnapshotSizes(Needs(sizes)) if sizes.len() == batch.len() => {
-                all.extend(sizes)
-            }
+        match client.query(Query::SnapshotSizes(batch.to_vec()))? {
+            QueryReply::SnapshotSizes(sizes) if sizes.len() == batch.len() => all.extend(sizes),
             _ => return Err(Status::Malformed),
         }
     }
@@ -169,8 +166,7 @@ fn compare_on_leader(
     while !pending.is_empty() {
         interrupt::check()?;
         let batch = pending.split_off(pending.len().saturating_sub(SNAPSHOT_BATCH_MAX));
-        let QueryReply::Compared(Needs(compared)) = client.query(Query::Compare(Needs(batch)))?
-        else {
+        let QueryReply::Compared(compared) = client.query(Query::Compare(batch))? else {
             return Err(Status::Malformed);
         };
         pending.extend(compared.pending);

@@ -68,8 +68,8 @@ fn text(global: &Global, store: &Store) -> Result<String, Failure> {
     Ok(if global.json {
         let mut status = status_json(&report, why_no_leader.as_deref(), &problems);
         status["saves"] = saves_json(&saves, now);
-        status["saver"] = report.findings.0.saves.0.as_deref().map(saver_json).into();
-        status["waiting_for"] = report.findings.0.awaited.0.iter().map(awaited_json).collect();
+        status["saver"] = report.findings.saves.as_deref().map(saver_json).into();
+        status["waiting_for"] = report.findings.awaited.iter().map(awaited_json).collect();
         format!("{status}\n")
     } else {
         status_text(&report, &problems, &saves, now)
@@ -100,7 +100,7 @@ fn status_text(
     now: Timestamp,
 ) -> String {
     let mut out = problems_text(report, problems);
-    out.extend(report.findings.0.awaited.0.iter().map(awaited_text));
+    out.extend(report.findings.awaited.iter().map(awaited_text));
     let leader = report.leader.map_or("none".to_string(), |node| node.to_string());
     out += &format!(
         "cluster  {}, epoch {}, term {}, leader {leader}\n",
@@ -129,7 +129,7 @@ fn status_text(
             printable(&save.target)
         );
     }
-    out.extend(report.findings.0.saves.0.as_deref().and_then(restored_text));
+    out.extend(report.findings.saves.as_deref().and_then(restored_text));
     if !report.from_leader {
         out += &format!(
             "note     this is the view of node {}, which is not the leader; numbers may be \
@@ -142,7 +142,7 @@ fn status_text(
 
 /// Says which files the cluster started with.
 fn restored_text(saves: &SavesReport) -> Option<String> {
-    Some(match (saves.state.base.as_deref()?, &saves.state.base_warning.0) {
+    Some(match (saves.state.base.as_deref()?, &saves.state.base_warning) {
         ("", _) => "restored nothing, because no save was found\n".to_string(),
         (name, None) => format!("restored {}\n", describe_save(name)),
         (name, Some(warning)) => {
@@ -176,7 +176,7 @@ fn members_text(members: &[MemberReport]) -> String {
     ];
     let mut rows = vec![head.map(str::to_string).to_vec()];
     rows[0].extend(has_zones.then(|| "ZONE".to_string()));
-    let has_data_nodes = members.iter().any(|node| node.is_store.0);
+    let has_data_nodes = members.iter().any(|node| node.is_data_node);
     rows[0].extend(has_data_nodes.then(|| "TREE".to_string()));
     for node in members {
         let role = if node.leader {
@@ -202,7 +202,7 @@ fn members_text(members: &[MemberReport]) -> String {
         ];
         let zone = if node.member.zone.is_empty() { "-" } else { &node.member.zone };
         row.extend(has_zones.then(|| zone.to_string()));
-        row.extend(has_data_nodes.then(|| if node.is_store.0 { "-" } else { "yes" }.to_string()));
+        row.extend(has_data_nodes.then(|| if node.is_data_node { "-" } else { "yes" }.to_string()));
         rows.push(row);
     }
     table(&rows)
@@ -259,11 +259,11 @@ fn status_json(report: &StatusReport, why_no_leader: Option<&str>, problems: &[P
             "node": node.member.id.to_string(),
             "state": state_text(node.member.state),
             "zone": node.member.zone,
-            "slow": report.findings.0.slow_nodes.contains(&node.member.id),
+            "slow": report.findings.slow_nodes.contains(&node.member.id),
             "voter": node.voter,
             "leader": node.leader,
-            "tree": !node.is_store.0,
-            "unreplicated_chunks": node.unreplicated_chunks.0,
+            "tree": !node.is_data_node,
+            "unreplicated_chunks": node.unreplicated_chunks,
             "stored": node.stored,
             "chunks": node.chunks,
             "recorded": node.recorded_chunks,
@@ -274,7 +274,7 @@ fn status_json(report: &StatusReport, why_no_leader: Option<&str>, problems: &[P
             "scrub_cycles": node.scrubbed.cycles,
             "corrupt": node.scrubbed.corrupt,
             "silent_ms": node.silent_ms,
-            "level": node.tree.0.level.number(),
+            "level": node.metadata.level.number(),
         })
     };
     json!({
@@ -283,7 +283,7 @@ fn status_json(report: &StatusReport, why_no_leader: Option<&str>, problems: &[P
         "problems": problems.iter().map(problem).collect::<Value>(),
         "cluster": report.cluster.to_string(),
         "epoch": report.epoch.0,
-        "level": report.trees.0.level.number(),
+        "level": report.metadata.level.number(),
         "term": report.term.0,
         "leader": report.leader.map(|leader| leader.to_string()),
         "answered_by": report.node.to_string(),
@@ -297,8 +297,8 @@ fn status_json(report: &StatusReport, why_no_leader: Option<&str>, problems: &[P
             "misplaced_chunks": report.repair.misplaced_chunks,
             "misplaced_bytes": report.repair.misplaced_bytes,
             "lost_chunks": report.repair.lost_chunks,
-            "unavailable_chunks": report.findings.0.unavailable_chunks,
-            "blocked_chunks": report.findings.0.blocked_chunks,
+            "unavailable_chunks": report.findings.unavailable_chunks,
+            "blocked_chunks": report.findings.blocked_chunks,
             "seconds_left": report.repair.seconds_left,
         },
         "referenced_bytes": report.referenced_bytes,
@@ -319,11 +319,11 @@ fn saver_json(saves: &SavesReport) -> Value {
         "directory": report.map(|report| &report.directory),
         "restoring": saves.state.base.is_none(),
         "restored_from": saves.state.base.as_ref().filter(|name| !name.is_empty()),
-        "restored_warning": saves.state.base_warning.0,
+        "restored_warning": saves.state.base_warning,
         "last_save": Some(&saves.state.newest.name).filter(|name| !name.is_empty()),
         "unsaved_changes": saves.has_unsaved_changes,
         "progress": report.and_then(|report| report.progress),
-        "warning": report.and_then(|report| report.notes.0.warning.as_ref()),
+        "warning": report.and_then(|report| report.notes.warning.as_ref()),
         "error": report.and_then(|report| report.error.as_ref()),
     })
 }

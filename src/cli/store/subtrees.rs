@@ -16,7 +16,7 @@ const SUBTREE_OPS_LEVEL: Level = Level::new(16);
 /// Whether all nodes support subtree operations. Check this first, because an older cluster returns
 /// `Busy` rather than `NotSupported` while its Raft log has unapplied entries.
 pub fn are_supported(store: &Store) -> Result<bool, Failure> {
-    store.map().map(|map| map.level.0 >= SUBTREE_OPS_LEVEL)
+    store.map().map(|map| map.level >= SUBTREE_OPS_LEVEL)
 }
 
 /// Measures a subtree. As a side effect, mounts flush their pending changes in it. Returns `None`

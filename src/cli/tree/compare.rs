@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use dfs_client::{Client, ReadDir};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{Origin, Query, QueryReply};
@@ -85,8 +84,8 @@ pub fn origins(
     if count == 0 {
         return Ok(Vec::new());
     }
-    match client.query(Query::Origins(Needs(inos))) {
-        Ok(QueryReply::Origins(Needs(origins))) if origins.len() == count => Ok(origins),
+    match client.query(Query::Origins(inos)) {
+        Ok(QueryReply::Origins(origins)) if origins.len() == count => Ok(origins),
         Ok(_) => Err(Status::Malformed),
         Err(Status::NotSupported) => Ok(vec![Origin::default(); count]),
         Err(status) => Err(status),

@@ -14,7 +14,6 @@ use std::time::Duration;
 use dfs_client::internal::{attributes, lookup, xattr};
 use dfs_client::{Call, Client, ReadDir, Reply};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
@@ -53,13 +52,13 @@ pub struct StagingDir<'a> {
 impl<'a> StagingDir<'a> {
     /// Creates a staging directory that no listing shows. An older cluster needs `name` instead.
     pub fn create_unnamed(client: &'a Client, name: Name) -> Result<Self, Status> {
-        let parent = match write::created(client.call(Call::Op(Op::StageTree(Needs(()))))) {
+        let parent = match write::created(client.call(Call::Op(Op::StageTree))) {
             Err(Status::NotSupported) => return Self::create(client, name),
             created => created?,
         };
         let name = staged_tree_name();
         let found = lookup(client, parent, &name)?;
-        let by_replicas = [(found.replicas.0, found.ino)].into();
+        let by_replicas = [(found.replicas, found.ino)].into();
         Ok(StagingDir { client, parent, name, ino: found.ino, by_replicas })
     }
 
@@ -69,7 +68,7 @@ impl<'a> StagingDir<'a> {
         let Reply::Op(OpReply::Entry { attributes, .. }) = client.call(call)? else {
             return Err(Status::Malformed);
         };
-        let by_replicas = [(attributes.replicas.0, attributes.ino)].into();
+        let by_replicas = [(attributes.replicas, attributes.ino)].into();
         let staging_dir =
             StagingDir { client, parent: ROOT, name, ino: attributes.ino, by_replicas };
         let ready = lock(client, attributes.ino);

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use dfs_client::internal::{Removal, Snapshots, Target, attributes, snapshot_directory};
 use dfs_client::{Call, Client, ReadDir, Reply, Walk, WalkEntry};
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, Replicas};
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, Name, Timestamp};
@@ -22,7 +21,7 @@ pub fn create(parent: InodeId, name: Name, kind: NewKind, mode: u16, owner: (u32
 
 /// Forks a directory, whoever owns its files.
 pub fn fork(source: InodeId, parent: InodeId, name: Name) -> Call {
-    Call::Op(Op::Fork(Needs(Fork::new(source, (parent, name), None))))
+    Call::Op(Op::Fork(Fork::new(source, (parent, name), None)))
 }
 
 /// The inode in the reply to [`create`] or [`fork`].
@@ -40,7 +39,7 @@ pub fn snapshot_into(
     directory: InodeId,
     name: Name,
 ) -> Result<InodeId, Status> {
-    let snapshots = created(client.call(Call::Op(Op::OpenSnapshots(Needs(directory)))))?;
+    let snapshots = created(client.call(Call::Op(Op::OpenSnapshots(directory))))?;
     created(client.call(fork(source, snapshots, name)))
 }
 
@@ -86,7 +85,7 @@ pub fn set_xattr(ino: InodeId, name: XattrName, value: Bytes) -> Call {
 
 /// Returns the replica count that new files in this directory get.
 pub fn replicas_of(client: &Client, ino: InodeId) -> Result<Replicas, Status> {
-    Ok(attributes(client, ino)?.replicas.0)
+    Ok(attributes(client, ino)?.replicas)
 }
 
 /// Sets the replica count of a directory, unless it already matches.

@@ -5,7 +5,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
@@ -33,7 +32,7 @@ impl Access {
 
     pub(super) fn stage(&self, parent: InodeId, name: &Name) -> Op {
         let Access { mode, umask, owner: (uid, gid), .. } = *self;
-        Op::StageFile(Needs(StageFile { parent, name: name.clone(), mode, umask, uid, gid }))
+        Op::StageFile(StageFile { parent, name: name.clone(), mode, umask, uid, gid })
     }
 
     /// Creates and opens a file with a name.

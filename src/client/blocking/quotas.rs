@@ -1,6 +1,5 @@
 //! Directory quota operations of the blocking client. They require protocol level 16.
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 use dfs_proto::wire::quota::{Quota, QuotaLimits, SetQuota};
@@ -15,8 +14,8 @@ impl Client {
     pub fn quota(&self, path: &[u8]) -> Result<Option<Quota>, Error> {
         let context = context("quota", path);
         let ino = self.find(path).map_err(&context)?.ino;
-        match self.query(Query::Quota(Needs(ino))).map_err(&context)? {
-            QueryReply::Quota(Needs(quota)) => Ok(quota),
+        match self.query(Query::Quota(ino)).map_err(&context)? {
+            QueryReply::Quota(quota) => Ok(quota),
             _ => Err(context(Status::Malformed)),
         }
     }
@@ -27,6 +26,6 @@ impl Client {
         let context = context("quota", path);
         let ino = self.find(path).map_err(&context)?.ino;
         let set = SetQuota { ino, limits, user: required_owner() };
-        self.call(Call::Op(Op::SetQuota(Needs(set)))).map(drop).map_err(&context)
+        self.call(Call::Op(Op::SetQuota(set))).map(drop).map_err(&context)
     }
 }

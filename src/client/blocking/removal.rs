@@ -7,7 +7,6 @@ use std::mem;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply, RemoveTree};
@@ -90,7 +89,7 @@ impl<'a> Removal<'a> {
     }
 
     fn has_quota(&self, directory: InodeId) -> Result<bool, Status> {
-        Ok(self.client.query(Query::Quota(Needs(directory)))? != QueryReply::Quota(Needs(None)))
+        Ok(self.client.query(Query::Quota(directory))? != QueryReply::Quota(None))
     }
 
     /// Removes a directory entry by entry, but keeps the entries that `is_kept` accepts, and the
@@ -184,7 +183,7 @@ impl<'a> Removal<'a> {
     fn remove_tree(&self, parent: InodeId, name: Name, owner: Option<u32>) -> Result<(), Status> {
         (self.check)()?;
         let tree = RemoveTree { parent, name, required_owner: owner };
-        self.client.call(Call::Op(Op::RemoveTree(Needs(tree)))).map(drop)
+        self.client.call(Call::Op(Op::RemoveTree(tree))).map(drop)
     }
 }
 

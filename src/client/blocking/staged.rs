@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::internal::library::{Publish, temporary_name};
@@ -54,7 +53,7 @@ impl Staged {
     pub(super) fn publish_request(&self, replaces: bool) -> Request {
         let (ino, parent, name) = (self.ino, self.parent, self.name.clone());
         let Some(from_name) = self.temporary() else {
-            let publish = Op::Publish(Needs(Publish { ino, parent, name, replaces }));
+            let publish = Op::Publish(Publish { ino, parent, name, replaces });
             return FileUse::Needs(self.handle.id, ino).with(Call::Op(publish));
         };
         let mode = if replaces { RenameMode::Replace } else { RenameMode::NoReplace };

@@ -6,7 +6,6 @@
 //! A non-root user can fork or remove a subtree only if they own everything in it. Otherwise they
 //! could create forks that they cannot remove through a mount.
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
 use dfs_proto::wire::namespace::{Fork, Op, OpReply, Query, QueryReply, RemoveTree, Totals};
@@ -38,7 +37,7 @@ impl Client {
     /// mount holds a delegation on the path, this uses the state that the mount last flushed.
     /// `resolve` would end that mount's session, losing its unflushed changes.
     pub fn find(&self, path: &[u8]) -> Result<Attributes, Status> {
-        match self.query(Query::Find(Needs(path_components(path)?))) {
+        match self.query(Query::Find(path_components(path)?)) {
             Ok(QueryReply::Attributes(attributes)) => Ok(attributes),
             Ok(_) => Err(Status::Malformed),
             // Older releases do not support `Find`.
@@ -63,7 +62,7 @@ impl Client {
     ) -> Result<(InodeId, Attributes), Status> {
         let mut attempts = 0;
         loop {
-            let opened = self.run_op(Op::OpenSnapshots(Needs(source)))?;
+            let opened = self.run_op(Op::OpenSnapshots(source))?;
             let OpReply::Entry { attributes: snapshots, created, .. } = opened else {
                 return Err(Status::Malformed);
             };
@@ -92,7 +91,7 @@ impl Client {
     /// Like [`Client::remove_tree`], for an entry of the directory `parent`.
     pub fn remove_tree_at(&self, parent: InodeId, name: Name) -> Result<(), Status> {
         let removed = RemoveTree { parent, name, required_owner: required_owner() };
-        self.run_op(Op::RemoveTree(Needs(removed))).map(drop)
+        self.run_op(Op::RemoveTree(removed)).map(drop)
     }
 
     /// Returns the recursive entry counts and size of a directory.
@@ -104,15 +103,15 @@ impl Client {
 
     /// Like [`Client::totals`], but by inode number.
     pub fn totals_at(&self, ino: InodeId) -> Result<Totals, Status> {
-        match self.run_op(Op::Measure(Needs(ino)))? {
-            OpReply::Totals(Needs(totals)) => Ok(totals),
+        match self.run_op(Op::Measure(ino))? {
+            OpReply::Totals(totals) => Ok(totals),
             _ => Err(Status::Malformed),
         }
     }
 
     fn fork_at(&self, source: InodeId, parent: InodeId, name: Name) -> Result<Attributes, Status> {
         let fork = Fork::new(source, (parent, name), required_owner());
-        self.create_inode(Op::Fork(Needs(fork)))
+        self.create_inode(Op::Fork(fork))
     }
 
     fn run_op(&self, op: Op) -> Result<OpReply, Status> {

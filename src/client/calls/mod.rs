@@ -38,7 +38,6 @@ pub(crate) mod write;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Peer;
 use dfs_proto::posix::locks::LockMode;
@@ -336,10 +335,10 @@ impl Calls {
         let (request, target) = match call {
             Call::Map => (Request::Map { known: Epoch(0) }, Some(Target::Leader)),
             Call::Activity => (Request::Activity, Some(Target::Leader)),
-            Call::Sessions(ino) => (Request::Sessions(Needs(ino)), Some(Target::Leader)),
+            Call::Sessions(ino) => (Request::Sessions(ino), Some(Target::Leader)),
             Call::Drain(node) => (Request::Drain { node }, Some(Target::Leader)),
             Call::Shutdown => (Request::Shutdown, Some(Target::Leader)),
-            Call::ShutdownUnsaved => (Request::ShutdownUnsaved(Needs(())), Some(Target::Leader)),
+            Call::ShutdownUnsaved => (Request::ShutdownUnsaved, Some(Target::Leader)),
             Call::Recover { address, old_cluster } => {
                 (Request::Recover { old_cluster }, Some(node_at(address)))
             }

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::level::Needs;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -65,7 +64,7 @@ impl Calls {
                 self.data.locks.return_delegation(cluster, ino, LockKind::Fcntl);
             }
             cluster.drop_revoked(revoked);
-            return Some(Request::Resume(Needs(suspension.index)));
+            return Some(Request::Resume(suspension.index));
         }
 
         let backlog = Backlog {

@@ -363,7 +363,7 @@ pub(crate) fn reply_of(response: Response) -> Result<Reply, Status> {
         Response::Map(Some(map)) => Reply::Map(map),
         Response::Status(report) => Reply::Status(report),
         Response::ClusterActivity(activity) => Reply::Activity(activity),
-        Response::Sessions(sessions) => Reply::Sessions(sessions.0),
+        Response::Sessions(sessions) => Reply::Sessions(sessions),
         Response::Fsck(checked) => Reply::Fsck(checked),
         Response::OpReply { replied, .. } => Reply::Op(replied),
         Response::QueryReply { answer: QueryReply::Absent, .. } => return Err(Status::NotFound),

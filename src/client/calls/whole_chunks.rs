@@ -2,7 +2,6 @@
 //! were saved share it again after a restore. Only for clients that do not buffer writes.
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::types::{ByteRange, InodeId};
 use dfs_proto::wire::message::Request;
 use dfs_proto::wire::namespace::{Patch, Source};
@@ -64,7 +63,7 @@ impl Calls {
             DataCall::Plain(call) => self.submit(cluster, token, call),
             DataCall::Evict(client) => {
                 self.data.register_call(cluster, caller, Work::Request);
-                let request = Request::Evict(Needs(client));
+                let request = Request::Evict(client);
                 cluster.send_request(request, Target::Leader, RequestPurpose::Call(caller.id));
             }
             DataCall::WritePiece(piece) => self.add_piece(cluster, caller, piece),

@@ -63,7 +63,7 @@ impl Compressor {
             io.arm(io.now + Duration::from_nanos(1), Timer::Upload(upload));
             return Form::Undecided;
         }
-        let is_supported = io.map.as_ref().is_some_and(|map| map.level.0 >= COMPRESSION_SINCE);
+        let is_supported = io.map.as_ref().is_some_and(|map| map.level >= COMPRESSION_SINCE);
         if !is_supported || !compression::may_compress(chunk) {
             return Form::Plain;
         }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::chunk_tree;
 use dfs_proto::cluster::placement::{self, PlacementTable};
-use dfs_proto::level::Needs;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -176,8 +175,7 @@ impl Fetches {
         fetch.verifying += 1;
         let is_compressed = matches!(response, Response::Compressed(_));
         let verdict = if let Response::Bytes { range, total, proof }
-        | Response::Compressed(Needs(CompressedPart { range, total, proof })) =
-            response
+        | Response::Compressed(CompressedPart { range, total, proof }) = response
             && total as u64 == fetch.total
             && range.offset <= fetch.range.offset
             && range.end() >= fetch.range.end()

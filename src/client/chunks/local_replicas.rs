@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use dfs_proto::internal::LOCALITY_SINCE;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -36,7 +35,7 @@ pub(crate) struct LocalReplicas {
 impl LocalReplicas {
     pub(super) fn on_map(&mut self, io: &Io, loads: &NodeLoads) {
         // At older levels, rebalancing would move the replica to its hashed target.
-        let map = io.map.iter().filter(|map| map.level.0 >= LOCALITY_SINCE);
+        let map = io.map.iter().filter(|map| map.level >= LOCALITY_SINCE);
         let nodes = map.flat_map(|map| map.storage_nodes()).map(|member| member.id);
         self.nodes = nodes.filter(|node| loads.distance(*node) == Distance::Host).collect();
     }
@@ -76,12 +75,12 @@ impl LocalReplicas {
         }
         (self.is_query_due, self.is_asking) = (false, true);
         (self.asked_at, self.bytes) = (now, 0);
-        Some(Request::Crowded(Needs(self.nodes.clone())))
+        Some(Request::Crowded(self.nodes.clone()))
     }
 
     pub(crate) fn on_reply(&mut self, result: Result<Response, Status>) {
         self.is_asking = false;
-        if let Ok(Response::Crowded(Needs(crowded))) = result
+        if let Ok(Response::Crowded(crowded)) = result
             && crowded != self.crowded
         {
             tracing::debug!(?crowded, "these nodes are too full for local replicas");

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Needs;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, NodeId};
@@ -217,9 +216,9 @@ impl Chunks {
 /// `dfs status` can show the problem.
 fn report_slow(io: &mut Io, node: NodeId) {
     tracing::debug!(%node, "avoiding a slow node");
-    let map = io.map.as_ref().filter(|map| map.level.0 >= PROBES_SINCE);
+    let map = io.map.as_ref().filter(|map| map.level >= PROBES_SINCE);
     if let Some(monitor) = map.and_then(|map| io.peer(map.monitor_of(node)?)) {
-        let request = Request::SlowNode(Needs(node));
+        let request = Request::SlowNode(node);
         let timeout = io.config.timing.attempt;
         io.send(&monitor, request, Bytes::new(), timeout, Waiter::Ignored);
     }

@@ -17,7 +17,6 @@ use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::internal::{IdMap, REWRITES_SINCE, order_with_local};
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
@@ -353,7 +352,7 @@ impl Uploads {
             }
             return io.arm(upload.deadline, Timer::Upload(id));
         };
-        let may_ask_leader = !upload.is_granted && map.level.0 >= REWRITES_SINCE;
+        let may_ask_leader = !upload.is_granted && map.level >= REWRITES_SINCE;
         let needed = upload.replicas.needed(map);
         let required = upload.replicas.required(map);
         let after_node_loss = |wait| self.node_lost_at.map_or(Time(0), |at| at + wait);
@@ -701,10 +700,10 @@ impl Upload {
         let (request, payload) = match &self.form {
             _ if hash_only => (Request::PutExisting { epoch, hash, upload_id }, Bytes::new()),
             Form::Compressed(bytes) if self.is_granted => {
-                (Request::PutGranted(Needs(upload)), bytes.clone())
+                (Request::PutGranted(upload), bytes.clone())
             }
-            Form::Compressed(bytes) => (Request::PutCompressed(Needs(upload)), bytes.clone()),
-            _ if self.is_granted => (Request::PutGranted(Needs(upload)), self.bytes.clone()),
+            Form::Compressed(bytes) => (Request::PutCompressed(upload), bytes.clone()),
+            _ if self.is_granted => (Request::PutGranted(upload), self.bytes.clone()),
             _ => (Request::Put { epoch, hash, upload_id }, self.bytes.clone()),
         };
         let timeout = io.timeouts.call;

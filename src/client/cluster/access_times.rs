@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
 use dfs_proto::wire::internal::access_times::{
@@ -86,13 +85,13 @@ impl Cluster {
         let reads = Vec::from_iter(std::mem::take(&mut self.reads.pending));
         for batch in reads.chunks(MARKED_FILES_MAX) {
             // Without a write set, the caches stay in use even if the request times out.
-            let op = Op::MarkRead(Needs(batch.to_vec()));
+            let op = Op::MarkRead(batch.to_vec());
             self.requests.send_op(&mut self.io, op, None, None, RequestPurpose::MarkRead);
         }
     }
 
     pub(crate) fn on_reads_reported(&mut self, body: Body, error: Option<Status>) {
-        let (Body::Op(Op::MarkRead(Needs(files))), Some(status)) = (body, error) else { return };
+        let (Body::Op(Op::MarkRead(files)), Some(status)) = (body, error) else { return };
         tracing::debug!(%status, files = files.len(), "cannot update access times");
         let reads = &mut self.reads;
         reads.is_forbidden |= status == Status::RoleTooLow;

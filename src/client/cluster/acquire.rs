@@ -2,7 +2,7 @@
 //! on one inode that this session keeps writing, or on a batch of inodes that it is likely to
 //! change.
 
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, FileKind, InodeId, ROOT};
@@ -141,7 +141,7 @@ impl Cluster {
     fn send_acquire(&mut self, inos: Vec<InodeId>) {
         if !inos.is_empty() {
             self.policy.on_batch_requested();
-            self.send_op(Op::AcquireWrites(Needs(inos)), RequestPurpose::Acquire);
+            self.send_op(Op::AcquireWrites(inos), RequestPurpose::Acquire);
         }
     }
 

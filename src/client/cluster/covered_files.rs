@@ -13,7 +13,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::types::{Attributes, Cookie, Delegation, InodeId, Name};
 use dfs_proto::wire::file_page::{FilePage, Row, may_have_row};
@@ -135,13 +134,13 @@ impl Cluster {
             (Body::Plain(Request::Query(Query::Lookup { .. })), Some((QueryReply::Absent, _))) => {
                 self.covering.on_absent()
             }
-            (&Body::Plain(Request::Query(Query::Files(Needs((directory, after))))), _)
+            (&Body::Plain(Request::Query(Query::Files { directory, after })), _)
                 if *purpose == RequestPurpose::PrefetchFiles =>
             {
                 self.covering.is_fetching = false;
                 self.file_pages.allowance.spend(QUERY_BYTES);
                 match reply {
-                    Some((QueryReply::Files(Needs(page)), grants)) => {
+                    Some((QueryReply::Files(page), grants)) => {
                         self.on_page(directory, after, page, grants)
                     }
                     Some(_) => _ = self.covering.wanted.remove(&directory),
@@ -181,7 +180,7 @@ impl Cluster {
             match self.file_pages.next_page(directory).filter(|_| self.may_cover(directory)) {
                 Some(after) => {
                     self.covering.is_fetching = true;
-                    let query = Query::Files(Needs((directory, after)));
+                    let query = Query::Files { directory, after };
                     self.send_prefetch(query, RequestPurpose::PrefetchFiles);
                 }
                 None => _ = self.covering.wanted.remove(&directory),

@@ -15,7 +15,7 @@ mod scans;
 use std::collections::{BTreeMap, VecDeque};
 
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
@@ -120,7 +120,7 @@ impl Cluster {
 
     /// The cluster's protocol level, as far as this session knows.
     pub(crate) fn level(&self) -> Level {
-        self.io.map.as_ref().map_or(Level::FIRST, |map| map.level.0)
+        self.io.map.as_ref().map_or(Level::FIRST, |map| map.level)
     }
 
     /// Whether the session may change names and attributes locally. Older clusters accept only some
@@ -138,7 +138,7 @@ impl Cluster {
                 name.as_bytes() == REPLICAS_ATTRIBUTE && self.level() < REPLICAS_SINCE
             }
             // An upgraded leader replies `Busy` for as long as it has entries to apply.
-            Call::Op(Op::StageFile(_) | Op::StageTree(_)) => {
+            Call::Op(Op::StageFile(_) | Op::StageTree) => {
                 self.requests.has_latest_map(&self.io) && self.level() < STAGING_SINCE
             }
             _ => false,
@@ -186,7 +186,7 @@ impl Cluster {
     /// needed. Does nothing if `bytes` is `None`.
     pub(crate) fn reserve(&mut self, bytes: Option<u64>) {
         if let Some(bytes) = bytes {
-            let numbers = Since(self.inode_numbers_needed());
+            let numbers = self.inode_numbers_needed();
             self.send_op(Op::SetReservation { bytes, numbers }, RequestPurpose::Reservation);
         }
     }
@@ -195,7 +195,7 @@ impl Cluster {
     pub(crate) fn report_refused_write(&mut self) {
         if self.level() >= Level::new(27) && self.io.now >= self.next_refusal_report {
             self.next_refusal_report = self.io.now + self.io.config.timing.renew;
-            let request = Request::WriteRefused(Needs(()));
+            let request = Request::WriteRefused;
             self.send_request(request, Target::Leader, RequestPurpose::Ignored);
         }
     }
@@ -271,11 +271,13 @@ impl Cluster {
             }
         }
         match &completed.result {
-            Ok(Response::Renewed { term, era, rights_max, time, .. }) if completed.is_current => {
+            Ok(Response::Renewed { term, era, delegations_max, time, .. })
+                if completed.is_current =>
+            {
                 if let Some(updates) = completed.access_updates.take() {
                     self.apply_access_updates(updates, *time);
                 }
-                self.cache.delegations.set_inodes_max(*rights_max);
+                self.cache.delegations.set_inodes_max(*delegations_max);
                 if self.cache.delegations.on_renewed(completed.sent, *term, *era) {
                     self.void_delegations();
                 }

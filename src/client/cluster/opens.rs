@@ -74,8 +74,7 @@ impl Cluster {
                 // therefore counts as reported only for a new file.
                 let reported =
                     if *created { ReportedToLeader::Yes } else { ReportedToLeader::Maybe };
-                if let Op::Create { keep_open: true, .. } | Op::StageFile(_) | Op::StageTree(_) = op
-                {
+                if let Op::Create { keep_open: true, .. } | Op::StageFile(_) | Op::StageTree = op {
                     self.open_inodes.open(attributes.ino, reported);
                 } else if *purpose == RequestPurpose::Cancel {
                     // The call was abandoned, so the application will never close the file. Report
@@ -229,11 +228,11 @@ impl Cluster {
         }
         self.drop_search_delegations();
         // Write delegations are in the log, so the new leader already knows them.
-        let mut rights = self.cache.delegations.volatile();
+        let mut delegations = self.cache.delegations.volatile();
         // Include recalled delegations whose data the kernel has not dropped yet. The new leader
         // must recall them again before it allows a change.
-        rights.extend(self.revocations.awaiting_invalidation());
-        self.reclaim.begin(term, self.open_inodes.report_all(), rights);
+        delegations.extend(self.revocations.awaiting_invalidation());
+        self.reclaim.begin(term, self.open_inodes.report_all(), delegations);
         self.send_next_slice();
     }
 

@@ -1,7 +1,6 @@
 //! Sends the queries that prefetch metadata, and charges their replies to the
 //! [allowance](crate::metadata::allowance).
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::internal::FILE_QUERIES_SINCE;
@@ -40,7 +39,7 @@ impl Cluster {
                     && self.level() >= FILE_QUERIES_SINCE
                     && self.cache.shuffle_prefetch.on_lookup_miss() =>
             {
-                Query::LookupFile(Needs((parent, name)))
+                Query::LookupFile { parent, name }
             }
             query => query,
         }
@@ -49,11 +48,11 @@ impl Cluster {
     /// Undoes [`Self::with_layout`]: caches the layout, and leaves an ordinary lookup.
     pub(super) fn take_layout(&mut self, Completed { body, result, .. }: &mut Completed) {
         let Body::Plain(Request::Query(query)) = body else { return };
-        let Query::LookupFile(Needs((parent, name))) = query else { return };
+        let Query::LookupFile { parent, name } = query else { return };
         *query = Query::Lookup { parent: *parent, name: name.clone() };
         if let Ok(Response::QueryReply { answer, .. }) = result {
             *answer = match std::mem::replace(answer, QueryReply::Done) {
-                QueryReply::File(Needs((attributes, layout))) => {
+                QueryReply::File { attributes, layout } => {
                     self.layouts.store_file(layout);
                     self.covering.on_read_miss(self.io.now);
                     QueryReply::Attributes(attributes)

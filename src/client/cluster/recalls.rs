@@ -87,7 +87,9 @@ impl Cluster {
         let keep = if keep.contains(Delegation::READ) {
             keep.with(DATA_DELEGATION)
         } else if data == Some(SurvivingData::Delegated) {
-            self.cache.delegations.grant(Grant { ino, rights: DATA_DELEGATION }, Retention::Normal);
+            self.cache
+                .delegations
+                .grant(Grant { ino, delegation: DATA_DELEGATION }, Retention::Normal);
             self.revocations.data_requests.entry(ino).or_default().push(id);
             // Otherwise `revoke` reports the open.
             if !self.open_inodes.is_unreported(ino) {
@@ -351,9 +353,9 @@ impl Cluster {
         }
         let id = self.io.next_id();
         let granted =
-            surplus.iter().map(|&(ino, rights)| match self.cache.delegations.covered_by(ino) {
+            surplus.iter().map(|&(ino, delegation)| match self.cache.delegations.covered_by(ino) {
                 Some(_) => (ino, Delegation::NONE),
-                None => (ino, rights),
+                None => (ino, delegation),
             });
         self.revocations.begin(id, Cause::Surplus(granted.collect()));
         for (ino, delegations) in surplus {

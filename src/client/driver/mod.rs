@@ -226,7 +226,7 @@ mod tests {
     use super::*;
     use crate::Client;
     use dfs_proto::cluster::map::ClusterMap;
-    use dfs_proto::level::{Level, Since};
+    use dfs_proto::level::Level;
     use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkEvent, ProcessKind};
     use dfs_proto::time::Time;
     use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, Term};
@@ -334,7 +334,7 @@ mod tests {
             epoch: Epoch(1),
             replicas: 1,
             voters: vec![NodeId(8)],
-            level: Since(Level::OWN),
+            level: Level::OWN,
             ..ClusterMap::default()
         };
         let mut events = Vec::new();
@@ -351,7 +351,7 @@ mod tests {
                         epoch: Epoch(1),
                         time: dfs_proto::types::Timestamp::default(),
                         era: 1,
-                        rights_max: 1,
+                        delegations_max: 1,
                     },
                     Request::Query(_) => {
                         let answer = QueryReply::Space(Space { capacity: 42, ..Space::default() });

@@ -98,7 +98,7 @@ impl MetadataCache {
     /// The replica count for the file's chunks. Falls back to the default if it is unknown; repair
     /// corrects a wrong guess.
     pub(crate) fn replicas(&self, ino: InodeId) -> Replicas {
-        let cached = self.delegations.cached_attributes(ino).map(|attrs| attrs.replicas.0);
+        let cached = self.delegations.cached_attributes(ino).map(|attrs| attrs.replicas);
         self.replicas.get(&ino).copied().or(cached).unwrap_or_default()
     }
 
@@ -161,7 +161,7 @@ impl MetadataCache {
                 let Some(attrs) = self.attributes(now, *ino) else {
                     return self.searched_acl(now, *ino, name.as_bytes());
                 };
-                if let Some(count) = attrs.replicas.0.chosen()
+                if let Some(count) = attrs.replicas.chosen()
                     && name.as_bytes() == REPLICAS_ATTRIBUTE
                 {
                     return Some(Ok(QueryReply::Xattr(count.to_string().into())));
@@ -231,10 +231,10 @@ impl MetadataCache {
         self.delegations.kept_names.child(directory, name).map_or(Entry::Unknown, Entry::Present)
     }
 
-    /// Keeps a name from a reply with these `rights` on its inode. A grant shows that no change of
+    /// Keeps a name from a reply with this `delegation` on its inode. A grant shows that no change of
     /// the name is pending, and the search delegation that nobody has acquired the directory.
-    fn keep_name(&mut self, directory: InodeId, name: &Name, Grant { ino, rights }: Grant) {
-        if !rights.is_empty() && self.delegations.search.contains(directory) {
+    fn keep_name(&mut self, directory: InodeId, name: &Name, Grant { ino, delegation }: Grant) {
+        if !delegation.is_empty() && self.delegations.search.contains(directory) {
             self.delegations.keep_name(directory, name, ino);
         }
     }
@@ -276,12 +276,12 @@ impl MetadataCache {
     }
 
     fn may_use_entries(&self, now: Time, directory: InodeId) -> bool {
-        let rights = if self.delegated_dirs.contains(directory) {
+        let delegation = if self.delegated_dirs.contains(directory) {
             Delegation::WRITE
         } else {
             Delegation::NAMES
         };
-        self.delegations.is_valid(now, directory, rights)
+        self.delegations.is_valid(now, directory, delegation)
     }
 
     /// The last known state of the entry, whether or not it is still valid.
@@ -516,8 +516,7 @@ impl MetadataCache {
                 }
             }
             (_, QueryReply::XattrSets(sets)) => {
-                let settled =
-                    sets.0.iter().filter(|set| !self.in_flight.is_changing_inode(set.ino));
+                let settled = sets.iter().filter(|set| !self.in_flight.is_changing_inode(set.ino));
                 settled.for_each(|set| self.delegations.store_xattrs(set));
             }
             (
@@ -540,10 +539,11 @@ impl MetadataCache {
                 }
                 self.store_attributes(attributes, grants);
                 let granted: BTreeMap<InodeId, Delegation> =
-                    grants.iter().map(|grant| (grant.ino, grant.rights)).collect();
+                    grants.iter().map(|grant| (grant.ino, grant.delegation)).collect();
                 for entry in entries.iter().filter(|entry| entry.attributes_valid) {
-                    let rights = granted.get(&entry.attributes.ino).copied().unwrap_or_default();
-                    let grant = Grant { ino: entry.attributes.ino, rights };
+                    let delegation =
+                        granted.get(&entry.attributes.ino).copied().unwrap_or_default();
+                    let grant = Grant { ino: entry.attributes.ino, delegation };
                     self.keep_name(*ino, &entry.name, grant);
                     self.store_attributes(&entry.attributes, &[grant]);
                 }
@@ -579,9 +579,9 @@ impl MetadataCache {
             _ => None,
         };
         if let Some(file) =
-            file.filter(|file| file.kind == FileKind::File && file.replicas.0.chosen().is_some())
+            file.filter(|file| file.kind == FileKind::File && file.replicas.chosen().is_some())
         {
-            self.replicas.use_or_insert(file.ino, || file.replicas.0);
+            self.replicas.use_or_insert(file.ino, || file.replicas);
             if self.replicas.len() > REPLICAS_KNOWN_MAX {
                 self.replicas.pop_oldest();
             }
@@ -595,7 +595,7 @@ impl MetadataCache {
         delegation: Delegation,
     ) -> bool {
         !self.delegations.is_returning(ino)
-            && grants.iter().any(|grant| grant.ino == ino && grant.rights.contains(delegation))
+            && grants.iter().any(|grant| grant.ino == ino && grant.delegation.contains(delegation))
     }
 
     // --- this session's operations
@@ -661,7 +661,7 @@ impl MetadataCache {
         // An `OpReply` normally proves that `op` reached the log. The exception is a reply that
         // refuses a delegation or lock, which the leader may send without writing to the log.
         let logged = matches!(&completed.result, Ok(Response::OpReply { replied, .. })
-            if !matches!(replied, OpReply::WriteRight { granted: false, .. }
+            if !matches!(replied, OpReply::WriteDelegation { granted: false, .. }
                 | OpReply::Lock(LockOutcome::Refused)));
         if let (true, Some((_, refused_below))) = (logged, completed.number) {
             let (resolved, clear_all) = self.in_flight.resolve_below(refused_below);
@@ -757,7 +757,7 @@ impl MetadataCache {
         for (index, &ino) in op.footprint().acquired.iter().enumerate() {
             let is_granted = match replied {
                 OpReply::Committed { outcomes, .. } => outcomes.get(index) == Some(&Ok(())),
-                other => matches!(other, OpReply::WriteRight { granted: true, .. }),
+                other => matches!(other, OpReply::WriteDelegation { granted: true, .. }),
             };
             if is_granted {
                 self.delegations.acquire(ino);
@@ -821,7 +821,7 @@ impl MetadataCache {
 
 fn grant_on(grants: &[Grant], ino: InodeId) -> Grant {
     let found = grants.iter().find(|grant| grant.ino == ino);
-    found.copied().unwrap_or(Grant { ino, rights: Delegation::NONE })
+    found.copied().unwrap_or(Grant { ino, delegation: Delegation::NONE })
 }
 
 fn listed(
@@ -910,7 +910,7 @@ mod tests {
         let term = Term(1);
         let epoch = Epoch(1);
         let grants = [(DIRECTORY, Delegation::NAMES), (FILE, Delegation::READ)];
-        let grants: Vec<_> = grants.map(|(ino, rights)| Grant { ino, rights }).into();
+        let grants: Vec<_> = grants.map(|(ino, delegation)| Grant { ino, delegation }).into();
         let answer = QueryReply::Attributes(blank_for_test(FILE));
         let response = Response::QueryReply { answer, grants, term, epoch };
         cache.on_reply(&body, &response, Retention::Normal);

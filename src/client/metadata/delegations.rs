@@ -88,7 +88,7 @@ pub(crate) enum Retention {
 #[derive(Debug, Default)]
 struct InodeDelegations {
     /// Never empty.
-    rights: Delegation,
+    delegation: Delegation,
     /// Cached only under [`CONTENT`].
     attributes: Option<Attributes>,
     target: Option<Box<[u8]>>,
@@ -196,14 +196,15 @@ impl DelegationTable {
     pub(crate) fn may_be_void(&self, now: Time, term: Term) -> bool {
         term > self.lease.term
             && now >= self.lease.until
-            && self.held.values().any(|held| held.rights.intersects(VOLATILE))
+            && self.held.values().any(|held| held.delegation.intersects(VOLATILE))
     }
 
     /// Removes all volatile delegations and returns the list.
     pub(crate) fn void(&mut self) -> Vec<(InodeId, Delegation)> {
         self.lease.breaks += 1;
-        let all = self.held.iter().map(|(ino, held)| (ino, held.rights.without(Delegation::WRITE)));
-        let all: Vec<_> = all.filter(|(_, rights)| !rights.is_empty()).collect();
+        let all =
+            self.held.iter().map(|(ino, held)| (ino, held.delegation.without(Delegation::WRITE)));
+        let all: Vec<_> = all.filter(|(_, delegation)| !delegation.is_empty()).collect();
         all.iter().for_each(|(ino, _)| _ = self.revoke(*ino, Delegation::WRITE));
         all
     }
@@ -211,8 +212,8 @@ impl DelegationTable {
     /// All volatile delegations that the leader has granted, for a reclaim.
     pub(crate) fn volatile(&self) -> Vec<(InodeId, Delegation)> {
         let granted = self.held.iter().filter(|(_, held)| held.covered_by.is_none());
-        let all = granted.map(|(ino, held)| (ino, held.rights.without(Delegation::WRITE)));
-        all.filter(|(_, rights)| !rights.is_empty()).collect()
+        let all = granted.map(|(ino, held)| (ino, held.delegation.without(Delegation::WRITE)));
+        all.filter(|(_, delegation)| !delegation.is_empty()).collect()
     }
 
     // --- delegations
@@ -221,7 +222,7 @@ impl DelegationTable {
     /// delegations.
     pub(crate) fn valid_until(&self, ino: InodeId, wanted: Delegation) -> Option<Time> {
         let held = self.held.get(&ino)?;
-        held.rights.intersects(wanted).then_some(self.lease.until)
+        held.delegation.intersects(wanted).then_some(self.lease.until)
     }
 
     pub(crate) fn lease_breaks(&self) -> u64 {
@@ -239,7 +240,7 @@ impl DelegationTable {
 
     /// The delegations on the inode, even if the lease has expired.
     pub(crate) fn held(&self, ino: InodeId) -> Delegation {
-        self.held.get(&ino).map_or(Delegation::NONE, |held| held.rights)
+        self.held.get(&ino).map_or(Delegation::NONE, |held| held.delegation)
     }
 
     /// Adds the delegations granted by a reply, except `WRITE`; see
@@ -248,14 +249,14 @@ impl DelegationTable {
         if self.is_returning(grant.ino) {
             return;
         }
-        let mut rights = Delegation(grant.rights.0 & VOLATILE.0);
-        if rights.contains(SEARCH_DELEGATION) {
+        let mut delegation = Delegation(grant.delegation.0 & VOLATILE.0);
+        if delegation.contains(SEARCH_DELEGATION) {
             match self.holds_write(grant.ino) {
-                true => rights = rights.without(SEARCH_DELEGATION),
+                true => delegation = delegation.without(SEARCH_DELEGATION),
                 false => self.search.begin(grant.ino),
             }
         }
-        if !rights.is_empty() {
+        if !delegation.is_empty() {
             let new = InodeDelegations::default;
             let held = match retention {
                 Retention::Normal | Retention::Prefetched => {
@@ -263,13 +264,14 @@ impl DelegationTable {
                 }
                 Retention::EvictFirst => self.held.get_or_insert_oldest(grant.ino, new),
             };
-            if retention == Retention::Prefetched && held.rights.is_empty() {
+            if retention == Retention::Prefetched && held.delegation.is_empty() {
                 self.unused.insert(grant.ino);
             }
-            held.rights = held.rights.with(rights);
+            held.delegation = held.delegation.with(delegation);
             held.is_new = false;
-            held.entries_changing &= !rights.contains(Delegation::NAMES);
-            if let Some(cover) = held.covered_by.take_if(|_| rights.contains(Delegation::READ)) {
+            held.entries_changing &= !delegation.contains(Delegation::NAMES);
+            if let Some(cover) = held.covered_by.take_if(|_| delegation.contains(Delegation::READ))
+            {
                 self.covered.remove(&(cover, grant.ino));
             }
         }
@@ -278,8 +280,8 @@ impl DelegationTable {
     /// Caches the attributes of a file that the directory's `FILES` delegation covers.
     pub(crate) fn cover(&mut self, cover: HashedEntry, attributes: &Attributes) {
         let held = self.held.use_or_insert(attributes.ino, InodeDelegations::default);
-        if held.rights.is_empty() {
-            (held.rights, held.covered_by) = (Delegation::READ, Some(cover));
+        if held.delegation.is_empty() {
+            (held.delegation, held.covered_by) = (Delegation::READ, Some(cover));
             self.covered.insert((cover, attributes.ino));
         }
         self.store_attributes(attributes);
@@ -336,24 +338,24 @@ impl DelegationTable {
     /// Until when the kernel may cache data covered by the volatile delegation `wanted`.
     pub(crate) fn cached_until(&self, ino: InodeId, wanted: Delegation) -> Option<Time> {
         let held = self.held.get(&ino)?;
-        (held.is_new || held.rights.intersects(wanted)).then_some(self.lease.until)
+        (held.is_new || held.delegation.intersects(wanted)).then_some(self.lease.until)
     }
 
     fn add_write(&mut self, ino: InodeId) -> &mut InodeDelegations {
         self.unused.remove(&ino);
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
         // The leader recalls nothing from the writer, whose local changes would outdate these.
-        if held.rights.contains(SEARCH_DELEGATION) {
-            held.rights = held.rights.without(SEARCH_DELEGATION);
+        if held.delegation.contains(SEARCH_DELEGATION) {
+            held.delegation = held.delegation.without(SEARCH_DELEGATION);
             self.search.end(ino);
             self.kept_names.on_revoked(ino);
         }
         self.kept_names.invalidate_directory(ino);
-        if !held.rights.contains(Delegation::WRITE) {
+        if !held.delegation.contains(Delegation::WRITE) {
             self.write_delegation_count += 1;
             held.xattrs = None;
         }
-        held.rights = held.rights.with(Delegation::WRITE);
+        held.delegation = held.delegation.with(Delegation::WRITE);
         held
     }
 
@@ -413,14 +415,14 @@ impl DelegationTable {
     /// removed delegations.
     pub(crate) fn revoke(&mut self, ino: InodeId, keep: Delegation) -> Delegation {
         let Some(held) = self.held.get_mut(&ino) else { return Delegation::NONE };
-        let lost = held.rights.without(keep);
-        held.rights = held.rights.without(lost);
+        let lost = held.delegation.without(keep);
+        held.delegation = held.delegation.without(lost);
         self.write_delegation_count -= usize::from(lost.contains(Delegation::WRITE));
-        held.is_acquired &= held.rights.contains(Delegation::WRITE);
+        held.is_acquired &= held.delegation.contains(Delegation::WRITE);
         if let Some(cover) = held.covered_by.take_if(|_| lost.contains(Delegation::READ)) {
             self.covered.remove(&(cover, ino));
         }
-        if !held.rights.intersects(CONTENT) {
+        if !held.delegation.intersects(CONTENT) {
             held.attributes = None;
             held.target = None;
             held.only_entry = None;
@@ -428,10 +430,10 @@ impl DelegationTable {
         if lost.contains(SEARCH_DELEGATION) {
             self.search.end(ino);
         }
-        if !held.rights.intersects(NAMED) {
+        if !held.delegation.intersects(NAMED) {
             self.kept_names.on_revoked(ino);
         }
-        if held.rights.is_empty() {
+        if held.delegation.is_empty() {
             self.held.remove(&ino);
             self.unused.remove(&ino);
         }
@@ -491,12 +493,12 @@ impl DelegationTable {
             return Vec::new();
         }
         let mut kept = Vec::new();
-        let old = self.held.oldest_first().map(|(ino, held)| (ino, held.rights));
+        let old = self.held.oldest_first().map(|(ino, held)| (ino, held.delegation));
         let surplus = old
-            .filter(|(_, rights)| !rights.contains(Delegation::WRITE))
-            .filter(|(ino, rights)| {
+            .filter(|(_, delegation)| !delegation.contains(Delegation::WRITE))
+            .filter(|(ino, delegation)| {
                 let is_kept = kept.len() < self.inodes_max / 2
-                    && (rights.contains(Delegation::FILES) || in_use(*ino));
+                    && (delegation.contains(Delegation::FILES) || in_use(*ino));
                 kept.extend(is_kept.then_some(*ino));
                 !is_kept
             })
@@ -539,10 +541,10 @@ impl DelegationTable {
             if held.attributes.is_some_and(|attributes| attributes.links > 0) {
                 continue; // The deletion failed.
             }
-            if held.rights.contains(Delegation::WRITE) || is_open(ino) {
+            if held.delegation.contains(Delegation::WRITE) || is_open(ino) {
                 self.note_deleted(ino);
             } else {
-                unused.push((ino, held.rights));
+                unused.push((ino, held.delegation));
             }
         }
         unused
@@ -561,8 +563,10 @@ impl DelegationTable {
     ) -> Vec<InodeId> {
         let files = self.write_delegation_count.saturating_sub(directories.len());
         let surplus = files.saturating_sub(limits::IDLE_WRITERS_MAX);
-        let writers =
-            self.held.oldest_first().filter(|(_, held)| held.rights.contains(Delegation::WRITE));
+        let writers = self
+            .held
+            .oldest_first()
+            .filter(|(_, held)| held.delegation.contains(Delegation::WRITE));
         writers
             .map(|(ino, _)| ino)
             .filter(|ino| !directories.contains(*ino))
@@ -585,12 +589,12 @@ impl DelegationTable {
     /// Caches attributes if a delegation allows it and they are not older than the cached ones.
     pub(crate) fn store_attributes(&mut self, attributes: &Attributes) {
         if let Some(held) =
-            self.held.get_mut(&attributes.ino).filter(|held| held.rights.intersects(CONTENT))
+            self.held.get_mut(&attributes.ino).filter(|held| held.delegation.intersects(CONTENT))
             && held.attributes.is_none_or(|cached| cached.version <= attributes.version)
         {
             let is_same = held.attributes.is_some_and(|old| old.version == attributes.version);
             let is_exclusive = || {
-                held.rights.contains(Delegation::WRITE)
+                held.delegation.contains(Delegation::WRITE)
                     && self.writes.get(&attributes.ino).is_none_or(|state| !state.is_ending())
             };
             held.xattrs.take_if(|_| !is_same && !is_exclusive() && !self.keeps_old_acls);
@@ -607,7 +611,7 @@ impl DelegationTable {
     /// For local changes. `None` without the write delegation.
     pub(crate) fn xattrs_mut(&mut self, ino: InodeId) -> Option<&mut CachedXattrs> {
         let held =
-            self.held.get_mut(&ino).filter(|held| held.rights.contains(Delegation::WRITE))?;
+            self.held.get_mut(&ino).filter(|held| held.delegation.contains(Delegation::WRITE))?;
         Some(held.xattrs.get_or_insert_default())
     }
 
@@ -719,7 +723,9 @@ impl DelegationTable {
     }
 
     pub(crate) fn store_target(&mut self, ino: InodeId, target: &[u8]) {
-        if let Some(held) = self.held.get_mut(&ino).filter(|held| held.rights.intersects(CONTENT)) {
+        if let Some(held) =
+            self.held.get_mut(&ino).filter(|held| held.delegation.intersects(CONTENT))
+        {
             held.target = Some(target.into());
         }
     }
@@ -732,7 +738,7 @@ impl DelegationTable {
         let has_one_entry = found.kind == FileKind::Directory || found.links == 1;
         if let Some(held) = self.held.get_mut(&found.ino)
             && has_one_entry
-            && held.rights.intersects(CONTENT)
+            && held.delegation.intersects(CONTENT)
         {
             held.only_entry.get_or_insert_with(|| HashedEntry::new(directory, name));
         }
@@ -741,8 +747,9 @@ impl DelegationTable {
     /// Caches a current name of the inode for as long as the inode's delegation lasts, if it has
     /// one from the leader. `.snap` comes and goes without a recall.
     pub(super) fn keep_name(&mut self, directory: InodeId, name: &Name, ino: InodeId) {
-        let is_named =
-            |held: &InodeDelegations| held.rights.intersects(NAMED) && held.covered_by.is_none();
+        let is_named = |held: &InodeDelegations| {
+            held.delegation.intersects(NAMED) && held.covered_by.is_none()
+        };
         if self.held.get(&ino).is_some_and(is_named) && name.as_bytes() != SNAPSHOTS {
             self.kept_names.store(directory, name, ino);
         }
@@ -768,7 +775,7 @@ impl DelegationTable {
     pub(crate) fn check_invariants(&self) {
         self.held.check_invariants();
         self.kept_names.check_invariants(|ino| self.held(ino).intersects(NAMED));
-        let searched = self.held.iter().filter(|(_, it)| it.rights.contains(SEARCH_DELEGATION));
+        let searched = self.held.iter().filter(|(_, it)| it.delegation.contains(SEARCH_DELEGATION));
         let searched = BTreeSet::from_iter(searched.map(|(ino, _)| ino));
         assert_eq!(searched, self.search.directories().collect());
         let returning = self.writes.values().filter(|state| state.is_returning);
@@ -781,9 +788,9 @@ impl DelegationTable {
         let mut directories = self.covered.iter().map(|(cover, _)| cover.directory);
         assert!(directories.all(|directory| self.held(directory).contains(Delegation::FILES)));
         for held in self.held.values() {
-            assert!(!held.rights.is_empty());
+            assert!(!held.delegation.is_empty());
             assert!(
-                held.rights.intersects(CONTENT)
+                held.delegation.intersects(CONTENT)
                     || (held.attributes.is_none() && held.target.is_none())
             );
         }
@@ -803,7 +810,7 @@ mod tests {
     }
 
     fn read(ino: InodeId) -> Grant {
-        Grant { ino, rights: Delegation::READ }
+        Grant { ino, delegation: Delegation::READ }
     }
 
     #[test]
@@ -861,8 +868,8 @@ mod tests {
     fn attributes_never_regress_and_end_with_delegation() {
         let mut table = DelegationTable::new();
         table.on_renewed(second(0), Term(1), 1);
-        let rights = Delegation::READ.with(Delegation::NAMES);
-        table.grant(Grant { ino: A, rights }, Retention::Normal);
+        let delegation = Delegation::READ.with(Delegation::NAMES);
+        table.grant(Grant { ino: A, delegation }, Retention::Normal);
         let attributes = |version| Attributes { version, ..blank_for_test(A) };
         table.store_attributes(&attributes(5));
         table.store_attributes(&attributes(4));

@@ -17,7 +17,7 @@ struct Remaining {
     term: Term,
     /// The open inodes, each with the sequence number of its last open.
     open: Vec<(InodeId, u64)>,
-    rights: Vec<(InodeId, Delegation)>,
+    delegations: Vec<(InodeId, Delegation)>,
 }
 
 /// Progress of the reclaim.
@@ -51,19 +51,19 @@ impl Reclaim {
         &mut self,
         term: Term,
         open: Vec<(InodeId, u64)>,
-        rights: Vec<(InodeId, Delegation)>,
+        delegations: Vec<(InodeId, Delegation)>,
     ) {
         self.released.clear();
-        self.remaining = Some(Remaining { term, open, rights });
+        self.remaining = Some(Remaining { term, open, delegations });
     }
 
     /// Returns the query that reports the next slice.
     pub(crate) fn next_slice(&mut self) -> Option<Query> {
-        let Remaining { term, open, rights } = self.remaining.as_mut()?;
+        let Remaining { term, open, delegations } = self.remaining.as_mut()?;
         let open_slice = take(open);
-        let rights_slice = take(rights);
-        let last = open.is_empty() && rights.is_empty();
-        Some(Query::Reclaim { term: *term, open: open_slice, rights: rights_slice, last })
+        let delegations_slice = take(delegations);
+        let last = open.is_empty() && delegations.is_empty();
+        Some(Query::Reclaim { term: *term, open: open_slice, delegations: delegations_slice, last })
     }
 
     /// Schedules a new reclaim, because the last or current one is out of date.
@@ -82,7 +82,7 @@ impl Reclaim {
         let Some(remaining) = &self.remaining else { return false };
         let is_acknowledged =
             matches!(response, Some(Response::QueryReply { term, .. }) if *term == remaining.term);
-        if is_acknowledged && !(remaining.open.is_empty() && remaining.rights.is_empty()) {
+        if is_acknowledged && !(remaining.open.is_empty() && remaining.delegations.is_empty()) {
             return true;
         }
         if is_acknowledged && !self.stale {

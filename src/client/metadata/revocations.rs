@@ -249,13 +249,13 @@ impl Revocations {
         }
         Next::Report(match &revocation.cause {
             Cause::Recall(term, number) => Request::Recalled { term: *term, number: *number },
-            Cause::Surplus(rights) => {
-                let mut rights = rights.clone();
-                rights.retain(|(_, rights)| !rights.is_empty());
-                if rights.is_empty() {
+            Cause::Surplus(delegations) => {
+                let mut delegations = delegations.clone();
+                delegations.retain(|(_, held)| !held.is_empty());
+                if delegations.is_empty() {
                     return Next::End;
                 }
-                Request::ReturnRights { rights }
+                Request::ReturnDelegations { delegations }
             }
             Cause::NotGranted => return Next::ProcessBatchReply,
         })
@@ -276,7 +276,7 @@ impl Revocations {
                 }
                 Vec::new()
             }
-            Some(Cause::Surplus(rights)) => rights,
+            Some(Cause::Surplus(delegations)) => delegations,
             Some(Cause::NotGranted) | None => Vec::new(),
         }
     }
@@ -392,8 +392,8 @@ mod tests {
     #[test]
     fn surplus_return_lists_delegations() {
         let mut revocations = Revocations::default();
-        let rights = vec![(FILE, Delegation::READ)];
-        revocations.begin(ID, Cause::Surplus(rights.clone()));
+        let delegations = vec![(FILE, Delegation::READ)];
+        revocations.begin(ID, Cause::Surplus(delegations.clone()));
         revocations.await_invalidation(Some(ID), InvalidationId(10), &CONTENT);
         revocations.await_invalidation(None, InvalidationId(11), &CONTENT);
         assert_eq!(
@@ -409,8 +409,8 @@ mod tests {
         );
         assert_eq!(
             revocations.next(ID, false),
-            Next::Report(Request::ReturnRights { rights: rights.clone() })
+            Next::Report(Request::ReturnDelegations { delegations: delegations.clone() })
         );
-        assert_eq!(revocations.end(ID), rights);
+        assert_eq!(revocations.end(ID), delegations);
     }
 }

@@ -28,7 +28,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::internal::avoidable_bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::peers::{Peer, Ticket};
 use dfs_proto::status::Status;
@@ -505,18 +504,18 @@ impl Requests {
         let (_, peer, sent) = pending.sent.take()?;
         let is_for_leader = matches!(pending.target, Target::Leader) && pending.needs_leader();
         let mut access_updates = None;
-        if let Response::RenewedWith(Needs((lease, updates))) = response {
-            let RenewedLease { term, epoch, time, era, rights_max } = lease;
-            response = Response::Renewed { term, epoch, time, era, rights_max };
+        if let Response::RenewedWith { lease, updates } = response {
+            let RenewedLease { term, epoch, time, era, delegations_max } = lease;
+            response = Response::Renewed { term, epoch, time, era, delegations_max };
             access_updates = Some(updates);
         }
         let mut relinked = None;
-        if let Response::Relinked(Needs((replied, grants, relinks))) = response {
+        if let Response::Relinked { replied, grants, relinks } = response {
             let Relinks { inodes, directories, term, epoch } = relinks;
             response = Response::OpReply { replied, directories, grants, term, epoch };
             relinked = Some(inodes);
         }
-        if let Response::Backlogged(Needs((replied, grants, term, epoch))) = response {
+        if let Response::Backlogged { replied, grants, term, epoch } = response {
             response = Response::OpReply { replied, directories: Vec::new(), grants, term, epoch };
             self.inline_budget.on_backlog(io.now, sent);
         } else if let Body::Op(op) = &pending.body {
@@ -665,11 +664,11 @@ impl Requests {
             Status::SilentWriter => {
                 let is_lookup = matches!(
                     pending.body,
-                    Body::Plain(Request::Query(Query::Lookup { .. } | Query::LookupFile(_)))
+                    Body::Plain(Request::Query(Query::Lookup { .. } | Query::LookupFile { .. }))
                 );
-                let is_known = io.map.as_ref().is_some_and(|map| map.level.0 >= PATIENCE_SINCE);
+                let is_known = io.map.as_ref().is_some_and(|map| map.level >= PATIENCE_SINCE);
                 if is_lookup && is_known && io.environment.rechecks_lookups {
-                    pending.inspection = Some(Freshness::Entry(Needs(())));
+                    pending.inspection = Some(Freshness::Entry);
                 }
             }
             Status::SessionGone if pending.needs_session() => {
@@ -729,10 +728,10 @@ impl Requests {
                 self.session.renewal(self.committing_recalls.clone())
             }
             Body::Plain(Request::Query(query)) => {
-                let is_known = io.map.as_ref().is_some_and(|map| map.level.0 >= INSPECTIONS_SINCE);
+                let is_known = io.map.as_ref().is_some_and(|map| map.level >= INSPECTIONS_SINCE);
                 let is_read = !matches!(query, Query::SaveNow(_) | Query::LeaveLockQueue { .. });
                 match pending.inspection.filter(|_| is_known && is_read) {
-                    Some(freshness) => Request::Inspect(Needs((query.clone(), freshness))),
+                    Some(freshness) => Request::Inspect { query: query.clone(), freshness },
                     None => Request::Query(query.clone()),
                 }
             }
@@ -872,14 +871,14 @@ impl Requests {
         if io.phase == Phase::Opening {
             let request = match Self::negotiated_kind(io) {
                 SessionKind::System => Request::OpenSession { is_caching: io.config.caches },
-                kind => Request::OpenLibrarySession(Needs(kind == SessionKind::Reconnecting)),
+                kind => Request::OpenLibrarySession(kind == SessionKind::Reconnecting),
             };
             self.send_request(io, request, Target::Leader, RequestPurpose::OpenSession);
         }
     }
 
     pub(crate) fn open_early_session(&mut self, io: &mut Io) {
-        let request = Request::OpenEarlySession(Needs(()));
+        let request = Request::OpenEarlySession;
         self.send_request(io, request, Target::Leader, RequestPurpose::OpenSession);
     }
 
@@ -905,8 +904,8 @@ impl Requests {
         {
             self.described = self.session.term;
             let mut description = Box::new(description.sanitized());
-            description.risk_report.0 = io.environment.risk_report;
-            let request = Request::Describe(Needs(description));
+            description.risk_report = io.environment.risk_report;
+            let request = Request::Describe(description);
             self.send_request(io, request, Target::Leader, RequestPurpose::Describe);
         }
     }
@@ -1052,7 +1051,7 @@ impl Pending {
     }
 
     fn is_shutdown(&self) -> bool {
-        matches!(self.body, Body::Plain(Request::Shutdown | Request::ShutdownUnsaved(_)))
+        matches!(self.body, Body::Plain(Request::Shutdown | Request::ShutdownUnsaved))
     }
 
     /// Whether `Busy` may be returned to the caller. The caller then compacts the affected slot (a
@@ -1071,7 +1070,7 @@ impl Pending {
     fn opens_file(&self) -> bool {
         matches!(
             self.body,
-            Body::Op(Op::Create { keep_open: true, .. } | Op::StageFile(_) | Op::StageTree(_))
+            Body::Op(Op::Create { keep_open: true, .. } | Op::StageFile(_) | Op::StageTree)
                 | Body::Plain(Request::Query(Query::Open { .. }))
         )
     }
@@ -1089,10 +1088,10 @@ impl Pending {
                 Request::Map { .. }
                     | Request::Status
                     | Request::OpenSession { .. }
-                    | Request::OpenEarlySession(_)
+                    | Request::OpenEarlySession
                     | Request::OpenLibrarySession(_)
                     | Request::Shutdown
-                    | Request::ShutdownUnsaved(_)
+                    | Request::ShutdownUnsaved
                     | Request::Recover { .. }
                     | Request::Rejoin { .. }
             )

@@ -11,7 +11,7 @@ use crate::ids::{CallId, RequestId};
 use crate::io::Io;
 
 pub(crate) fn is_supported(io: &Io) -> bool {
-    io.map.as_ref().is_some_and(|map| map.level.0 >= PIPELINING_SINCE)
+    io.map.as_ref().is_some_and(|map| map.level >= PIPELINING_SINCE)
 }
 
 impl Requests {

@@ -2,7 +2,6 @@
 //!
 //! A call in such a session fails with `SessionGone` only if it is safe to repeat.
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::wire::internal::library::LIBRARY_SESSIONS_SINCE;
 use dfs_proto::wire::message::{Request, Response};
@@ -15,7 +14,7 @@ use crate::io::Io;
 impl Requests {
     /// The kind of the session, as far as the cluster's protocol level can express it.
     pub(super) fn negotiated_kind(io: &Io) -> SessionKind {
-        let is_known = io.map.as_ref().is_some_and(|map| map.level.0 >= LIBRARY_SESSIONS_SINCE);
+        let is_known = io.map.as_ref().is_some_and(|map| map.level >= LIBRARY_SESSIONS_SINCE);
         if is_known { io.environment.kind } else { SessionKind::System }
     }
 
@@ -23,7 +22,7 @@ impl Requests {
     pub(crate) fn set_reconnecting(&mut self, io: &mut Io) {
         let is_due = io.is_ready() && Self::negotiated_kind(io) == SessionKind::Reconnecting;
         if is_due && !std::mem::replace(&mut self.is_reconnecting_sent, true) {
-            let request = Request::SetReconnecting(Needs(()));
+            let request = Request::SetReconnecting;
             self.send_request(io, request, Target::Leader, RequestPurpose::SetReconnecting);
         }
     }

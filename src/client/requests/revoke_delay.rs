@@ -1,6 +1,5 @@
 //! Has the cluster record `Environment::revoke_after` for this session.
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::wire::message::{Request, Response};
 
@@ -14,7 +13,7 @@ impl Requests {
             && !self.is_revoke_delay_sent
         {
             self.is_revoke_delay_sent = true;
-            let request = Request::SetRevokeDelay(Needs(delay.as_millis() as u32));
+            let request = Request::SetRevokeDelay(delay.as_millis() as u32);
             self.send_request(io, request, Target::Leader, RequestPurpose::SetRevokeDelay);
         }
     }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::types::{RequestNumber, SessionId, Term, UploadId};
 use dfs_proto::wire::internal::access_times::RenewAfter;
@@ -104,13 +103,13 @@ impl Session {
         if known_updates == 0 {
             return Request::Renew { answered_below, oldest_open_upload, term, committing_recalls };
         }
-        Request::RenewAfter(Needs(RenewAfter {
+        Request::RenewAfter(RenewAfter {
             answered_below,
             oldest_open_upload,
             term,
             committing_recalls,
             known_updates,
-        }))
+        })
     }
 }
 

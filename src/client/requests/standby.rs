@@ -24,7 +24,7 @@ const STANDBY_INTERVAL: Duration = Duration::from_secs(limits::LINK_IDLE_MAX.as_
 impl Requests {
     /// Opens the standby connections, or sends keepalives on them.
     pub(crate) fn keep_standby_links(&mut self, io: &mut Io) {
-        let map = io.map.as_ref().filter(|map| map.level.0 >= LEADER_ANNOUNCED_SINCE);
+        let map = io.map.as_ref().filter(|map| map.level >= LEADER_ANNOUNCED_SINCE);
         let standbys = map.map(|map| self.router.choose_standbys(map)).unwrap_or_default();
         for &node in standbys {
             let Some(peer) = io.peer(node) else { continue };

@@ -25,7 +25,7 @@ impl WriteSet {
         // Include the files whose commit also gives up the write delegation. Until the reply
         // arrives, the client cannot know whether other sessions may already be changing them.
         if let Op::Commit(commits) = op {
-            let returning = commits.iter().filter(|commit| commit.returns_right);
+            let returning = commits.iter().filter(|commit| commit.returns_delegation);
             write_set.inodes.extend(returning.map(|commit| commit.ino));
         }
         let snap_dir = op.updates_snap_dir_of().and_then(|ino| child(ino, &Name::snapshots()));

@@ -14,7 +14,7 @@ fn child(index: u64) -> InodeId {
 fn with_children(count: u64) -> World {
     let mut world = World::with_writeback();
     world.map.epoch = Epoch(2);
-    world.map.level = Since(Level::OWN);
+    world.map.level = Level::OWN;
     world.notice(Notice::Map(world.map.clone()));
     world.files.insert(PARENT, File::default());
     for index in 0..count {
@@ -43,7 +43,7 @@ fn acquire_parent(world: &mut World) {
 #[test]
 fn acquiring_large_directory_keeps_working_set() {
     let mut world = with_children(8000);
-    world.rights_max = 5000;
+    world.delegations_max = 5000;
     world.run_for(limits::SESSION_RENEW_INTERVAL);
     assert_eq!(world.cost(stat(INO)), 1);
     acquire_parent(&mut world);
@@ -71,7 +71,7 @@ fn large_siblings_are_skipped() {
     }
     let was_requested = |ino| {
         world.log.iter().any(|(_, request)| {
-            matches!(request, Request::Namespace { op: Op::AcquireWrites(Needs(inos)), .. }
+            matches!(request, Request::Namespace { op: Op::AcquireWrites(inos), .. }
                 if inos.contains(&ino))
         })
     };

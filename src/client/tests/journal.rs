@@ -380,7 +380,7 @@ fn new_inodes_are_invalidated_only_if_others_may_change_them() {
         assert!(cluster.cache.lifetime(ino).is_some());
     }
     cluster.cache.delegations.update_attributes(removed, |attributes| attributes.links = 0);
-    let grant = Grant { ino: granted, rights: Delegation::READ };
+    let grant = Grant { ino: granted, delegation: Delegation::READ };
     cluster.cache.delegations.grant(grant, Retention::Normal);
     let created = || [granted, removed, left].map(|ino| (ino, FileKind::File)).to_vec();
     assert!(cluster.on_batch_applied(created()));
@@ -420,7 +420,7 @@ fn entries_of_returned_new_directory_are_invalidated() {
 fn call_is_not_starved_by_later_directory_acquisitions() {
     let mut cluster = cluster();
     (cluster.io.phase, cluster.io.config.writeback) = (Phase::Ready, true);
-    cluster.io.map = Some(ClusterMap { level: Since(Level::OWN), ..World::with_writeback().map });
+    cluster.io.map = Some(ClusterMap { level: Level::OWN, ..World::with_writeback().map });
     let acquire = |cluster: &mut Cluster, ino| {
         cluster.request_write(ino, FileKind::Directory);
         cluster.acquisitions.contains(ino)

@@ -358,9 +358,9 @@ fn new_leader_extends_reclaimed_delegations() {
     (world.leader, world.term, world.era) = (2, 2, 0);
     world.run_for(Duration::from_millis(1500));
     let reported = |request: &Request| match request {
-        Request::Query(Query::Reclaim { term: Term(2), open, rights, last: true }) => {
+        Request::Query(Query::Reclaim { term: Term(2), open, delegations, last: true }) => {
             open == &[(INO, 1)]
-                && rights.contains(&(InodeId(10), Delegation::READ.with(Delegation::NAMES)))
+                && delegations.contains(&(InodeId(10), Delegation::READ.with(Delegation::NAMES)))
         }
         _ => false,
     };
@@ -389,8 +389,8 @@ fn reclaim_includes_pending_invalidations() {
     world.run_for(Duration::from_millis(1500));
     let reported = |request: &Request| {
         matches!(
-        request, Request::Query(Query::Reclaim { term: Term(2), rights, .. })
-        if rights.contains(&(InodeId(10), Delegation::READ)))
+        request, Request::Query(Query::Reclaim { term: Term(2), delegations, .. })
+        if delegations.contains(&(InodeId(10), Delegation::READ)))
     };
     assert_eq!(world.count(reported), 1, "the new leader must recall the inode again");
 }
@@ -422,8 +422,8 @@ fn expired_delegations_are_not_reclaimed() {
     world.run_for(Duration::from_secs(3));
     let reported = |request: &Request| {
         matches!(
-        request, Request::Query(Query::Reclaim { term: Term(2), rights, .. })
-        if !rights.is_empty())
+        request, Request::Query(Query::Reclaim { term: Term(2), delegations, .. })
+        if !delegations.is_empty())
     };
     assert_eq!(
         world.count(reported),
@@ -714,13 +714,13 @@ fn non_caching_client_ignores_recalls() {
 #[test]
 fn surplus_delegations_are_returned_after_invalidation() {
     let mut world = World::caching();
-    world.rights_max = 10;
+    world.delegations_max = 10;
     world.run_for(limits::SESSION_RENEW_INTERVAL);
     for n in 100..120 {
         world.files.insert(InodeId(n), File::default());
         world.cost(stat(InodeId(n)));
     }
-    let is_return = |request: &Request| matches!(request, Request::ReturnRights { .. });
+    let is_return = |request: &Request| matches!(request, Request::ReturnDelegations { .. });
     assert_eq!(world.count(is_return), 0);
     let invalidated = world.confirm_invalidations();
     assert!(invalidated.contains(&Invalidation::Inode { ino: InodeId(100) }));
@@ -739,7 +739,7 @@ fn lowered_limit_returns_oldest_delegations_in_batches() {
         world.files.insert(ino, File::default());
         assert_eq!(world.cost(stat(ino)), 1);
     }
-    world.rights_max = 100;
+    world.delegations_max = 100;
     world.run_for(limits::SESSION_RENEW_INTERVAL);
     let is_inode = |what: &&Invalidation| matches!(what, Invalidation::Inode { .. });
     let mut drop_part = || world.confirm_invalidations().iter().filter(is_inode).count();
@@ -755,7 +755,7 @@ fn lowered_limit_returns_oldest_delegations_in_batches() {
 #[test]
 fn low_delegation_limit_disables_prefetch() {
     let mut world = World::caching();
-    world.rights_max = 1000;
+    world.delegations_max = 1000;
     world.run_for(limits::SESSION_RENEW_INTERVAL);
     (0..100).for_each(|number| assert_eq!(world.cost(lookup(&number.to_string())), 1));
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::chunk_tree::{self, GroupHashes};
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken};
 use dfs_proto::posix::xattr::{CAPABILITY, XattrFlags};
@@ -102,7 +102,7 @@ struct World {
     /// The delegation generation that each renewal reports.
     era: u64,
     /// The client's delegation limit.
-    rights_max: u32,
+    delegations_max: u32,
     /// If set, replies are collected here instead of being delivered.
     held_replies: Option<Vec<(LinkId, Frame)>>,
     invalidated: Vec<(u64, Invalidation)>,
@@ -180,7 +180,7 @@ impl World {
                 Delegation::NONE
             },
             era: 1,
-            rights_max: u32::MAX,
+            delegations_max: u32::MAX,
             held_replies: None,
             invalidated: Vec::new(),
             write_delegations: BTreeSet::new(),
@@ -398,13 +398,13 @@ impl World {
             Request::OpenSession { .. }
             | Request::EndSession
             | Request::Recalled { .. }
-            | Request::ReturnRights { .. } => Response::Done,
+            | Request::ReturnDelegations { .. } => Response::Done,
             Request::Renew { .. } => Response::Renewed {
                 term: Term(self.term),
                 epoch,
                 time: Timestamp::default(),
                 era: self.era,
-                rights_max: self.rights_max,
+                delegations_max: self.delegations_max,
             },
             Request::Namespace { .. } if self.overloaded > 0 => {
                 self.overloaded -= 1;
@@ -442,7 +442,7 @@ impl World {
                         result
                 {
                     let relinks = Relinks { inodes, directories, term, epoch };
-                    result = Ok(Response::Relinked(Needs((replied, grants, relinks))));
+                    result = Ok(Response::Relinked { replied, grants, relinks });
                 }
                 return Some((result, Bytes::new()));
             }
@@ -480,7 +480,7 @@ impl World {
             Op::Write { .. } if self.space_available == 0 => Err(Status::NoSpace),
             Op::Write { .. } if self.is_slot_full => Err(Status::Busy),
             Op::Write { ino, patches, chunks, .. }
-            | Op::WriteIf(Needs(WriteIf { ino, patches, chunks, .. })) => {
+            | Op::WriteIf(WriteIf { ino, patches, chunks, .. }) => {
                 self.take_chunks(&chunks)?;
                 let (offset, attributes) = self.write_patches(ino, patches);
                 Ok(OpReply::Written { offset, attributes })
@@ -513,7 +513,7 @@ impl World {
             }
             Op::AcquireWrite { ino } => {
                 self.write_delegations.insert(ino);
-                Ok(OpReply::WriteRight {
+                Ok(OpReply::WriteDelegation {
                     granted: true,
                     attributes: attributes(ino, &self.files[&ino]),
                 })
@@ -527,14 +527,14 @@ impl World {
                 self.locked -= u32::from(refused);
                 Ok(OpReply::Lock(if refused { LockOutcome::Refused } else { LockOutcome::Granted }))
             }
-            Op::SetReservation { bytes, numbers: Since(numbers) } => {
+            Op::SetReservation { bytes, numbers } => {
                 self.reserved = bytes.min(self.space_available.max(self.reserved));
                 let bytes = self.reserved;
                 let last_inode = InodeId(1 << 32);
                 // Each request gets a distinct block.
                 let after = (2 << 32) + ((self.log.len() as u64) << 20);
                 let new = InodeBlock { after: InodeId(after), last: InodeId(after + 1000) };
-                let block = Since(if numbers > 0 { new } else { InodeBlock::default() });
+                let block = if numbers > 0 { new } else { InodeBlock::default() };
                 Ok(OpReply::Reserved { bytes, last_inode, block })
             }
             Op::Unlink { name, .. } => {
@@ -563,13 +563,13 @@ impl World {
                             self.files.insert(*ino, File::default());
                             self.write_delegations.insert(*ino);
                         }
-                        Change::Name(Needs(NewName { ino, content: Some(content), .. })) => {
+                        Change::Name(NewName { ino, content: Some(content), .. }) => {
                             let source = Source::Inline(content.bytes.clone());
                             let length = content.bytes.len() as u64;
                             let patch = Patch { at: WriteAt::Offset(0), length, source };
                             self.write_patches(*ino, vec![patch]);
                         }
-                        Change::StoredName(Needs(StoredName { name, chunk })) => {
+                        Change::StoredName(StoredName { name, chunk }) => {
                             self.take_chunks(std::slice::from_ref(chunk))?;
                             let source = Source::Chunk { hash: chunk.hash, offset: 0 };
                             let at = WriteAt::Offset(0);
@@ -593,7 +593,7 @@ impl World {
     }
 
     fn commit(&mut self, commit: WritebackCommit) -> Result<Attributes, Status> {
-        let WritebackCommit { ino, after_step, patches, chunks, returns_right, .. } = commit;
+        let WritebackCommit { ino, after_step, patches, chunks, returns_delegation, .. } = commit;
         if let Some(status) = self.refusals.pop() {
             return Err(status);
         }
@@ -604,7 +604,7 @@ impl World {
             return Err(Status::RightLost);
         }
         self.take_chunks(&chunks)?;
-        if returns_right {
+        if returns_delegation {
             self.write_delegations.remove(&ino);
         }
         Ok(self.write_patches(ino, patches).1)
@@ -717,8 +717,8 @@ impl World {
     fn grants_with(&self, answered: Vec<InodeId>) -> Vec<Grant> {
         let directory = (!answered.contains(&DIRECTORY)).then_some(DIRECTORY);
         let all =
-            answered.into_iter().chain(directory).map(|ino| Grant { ino, rights: self.grants });
-        all.filter(|grant| !grant.rights.is_empty()).collect()
+            answered.into_iter().chain(directory).map(|ino| Grant { ino, delegation: self.grants });
+        all.filter(|grant| !grant.delegation.is_empty()).collect()
     }
 
     fn count(&self, wanted: impl Fn(&Request) -> bool) -> usize {
@@ -744,7 +744,7 @@ fn inodes_in_op_reply(replied: &OpReply) -> Vec<InodeId> {
         OpReply::Entry { attributes, .. }
         | OpReply::Attributes(attributes)
         | OpReply::Written { attributes, .. }
-        | OpReply::WriteRight { attributes, .. } => vec![attributes.ino],
+        | OpReply::WriteDelegation { attributes, .. } => vec![attributes.ino],
         OpReply::Committed { attributes, .. } => attributes.iter().map(|known| known.ino).collect(),
         _ => Vec::new(),
     }

@@ -23,7 +23,7 @@ pub(super) fn is_write_through(request: &Request) -> bool {
 }
 
 pub(super) fn is_returning_commit(request: &Request) -> bool {
-    committed_by(request).iter().any(|commit| commit.returns_right)
+    committed_by(request).iter().any(|commit| commit.returns_delegation)
 }
 
 pub(super) fn is_return_write(request: &Request) -> bool {
@@ -53,7 +53,7 @@ impl World {
 
     /// Tells the client that the cluster has the latest protocol level, so that it may journal.
     pub(super) fn raise_level(&mut self) {
-        (self.map.epoch, self.map.level) = (Epoch(2), Since(Level::OWN));
+        (self.map.epoch, self.map.level) = (Epoch(2), Level::OWN);
         self.notice(Notice::Map(self.map.clone()));
     }
 

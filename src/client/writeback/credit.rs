@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -160,7 +159,7 @@ impl Credits {
             credit.journaled.iter().fold(data, |sum, (_, cost)| sum.saturating_add(*cost));
         let request = AdjustCredit { quota, keep: credit.unspent.saturating_add(unflushed), more };
         credit.request = Some(request);
-        cluster.send_op(Op::AdjustCredit(Needs(request)), RequestPurpose::Credit(quota));
+        cluster.send_op(Op::AdjustCredit(request), RequestPurpose::Credit(quota));
     }
 
     /// Upper bound on the blocks that dirty data adds to the quota.
@@ -194,7 +193,7 @@ impl Credits {
             return;
         };
         match result {
-            Ok(Response::OpReply { replied: OpReply::Credit(Needs(granted)), .. }) => {
+            Ok(Response::OpReply { replied: OpReply::Credit(granted), .. }) => {
                 self.is_announced = true;
                 credit.unspent = credit.unspent.saturating_add(granted);
                 let unchanged =

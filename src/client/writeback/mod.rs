@@ -97,7 +97,7 @@ pub(crate) struct CommitOptions {
     pub(crate) kill_privileges: bool,
     /// The last part of the commit also returns the write delegation, if nothing is written
     /// meanwhile.
-    pub(crate) returns_right: bool,
+    pub(crate) returns_delegation: bool,
 }
 
 /// The writeback state of one session.
@@ -358,7 +358,7 @@ impl Writeback {
         }
         let granted = match result {
             Ok(Response::OpReply { replied: OpReply::Reserved { bytes, block, .. }, .. }) => {
-                cluster.requests.journal.add_inode_numbers(block.0);
+                cluster.requests.journal.add_inode_numbers(block);
                 Some(bytes)
             }
             _ => None,
@@ -544,7 +544,7 @@ impl Writeback {
         let options = CommitOptions {
             written_at: taken.written_at,
             kill_privileges: taken.kill_privileges,
-            returns_right: scope == CommitScope::All
+            returns_delegation: scope == CommitScope::All
                 && (cluster.write_state(ino).is_returning || is_idle),
         };
         Some(Commit {

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::{Level, Since};
+use crate::level::Level;
 use crate::limits;
 use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 
@@ -163,12 +163,12 @@ pub struct ClusterMap {
     pub awaited: Vec<Address>,
     /// Protocol level of the log and of Raft snapshots. All members support it, and it never
     /// decreases.
-    pub level: Since<13, Level>,
+    pub level: Level,
     /// The metadata nodes, including the voters. Empty means all members.
-    pub trees: Since<16, Vec<NodeId>>,
+    pub metadata_nodes: Vec<NodeId>,
     /// Whether the cluster uses 65,536 placement groups (see [`crate::cluster::placement`]).
     /// Never cleared.
-    pub has_many_groups: Since<22, bool>,
+    pub has_many_groups: bool,
 }
 
 impl ClusterMap {
@@ -187,14 +187,14 @@ impl ClusterMap {
 
     /// Whether the member is a metadata node, that is, replicates the namespace.
     pub fn is_metadata_node(&self, id: NodeId) -> bool {
-        self.trees.0.is_empty() || self.trees.0.contains(&id)
+        self.metadata_nodes.is_empty() || self.metadata_nodes.contains(&id)
     }
 
     /// Returns the minimum [`Member::namespace_share`] of a preferred voter: half that of the
     /// third-largest node. Dead members are included, so that restarting a large node does not
     /// lower the threshold.
     pub fn preferred_voter_share(&self) -> u64 {
-        if self.level.0 < DATA_NODES_SINCE {
+        if self.level < DATA_NODES_SINCE {
             return 0;
         }
         let mut shares: Vec<u64> = self.members.iter().map(Member::namespace_share).collect();
@@ -225,7 +225,7 @@ impl ClusterMap {
         }
         let seats = |per_zone| zones.values().map(|&nodes| nodes.min(per_zone)).sum::<usize>();
         let survives_zone_loss = |voters: usize| seats(voters / 2) >= voters;
-        let prefers_three = self.level.0 >= HOST_ZONES_SINCE
+        let prefers_three = self.level >= HOST_ZONES_SINCE
             && survives_zone_loss(limits::VOTERS)
             && !survives_zone_loss(limits::VOTERS_MAX);
         if prefers_three { limits::VOTERS } else { limits::VOTERS_MAX }
@@ -341,7 +341,7 @@ impl ClusterMap {
         self.members.len() <= limits::NODES_MAX
             && self.voters.len() <= limits::NODES_MAX
             && self.awaited.len() <= limits::NODES_MAX
-            && self.trees.0.len() <= limits::NODES_MAX
+            && self.metadata_nodes.len() <= limits::NODES_MAX
             && self.members.windows(2).all(|pair| pair[0].id < pair[1].id)
             && self.members.iter().all(|member| member.memory <= limits::NODE_MEMORY_MAX)
             && (1..=limits::HOLDERS_MAX as u8).contains(&self.replicas)
@@ -450,7 +450,7 @@ mod tests {
     #[test]
     fn small_nodes_are_not_voter_candidates() {
         let mut map = map(2, 20, 3);
-        (map.level, map.trees) = (Since(DATA_NODES_SINCE), Since(map.voters.clone()));
+        (map.level, map.metadata_nodes) = (DATA_NODES_SINCE, map.voters.clone());
         let memory = |id: NodeId| if id.0 <= 3 { 256 << 30 } else { 8 << 30 };
         map.members.iter_mut().for_each(|member| member.memory = memory(member.id));
         let large = |map: &ClusterMap| {
@@ -465,7 +465,7 @@ mod tests {
         assert!(map.why_degraded().unwrap().ends_with("start 1 more node"));
         map.members[19].memory = 0;
         assert_eq!(large(&map), 4, "a vote-only node is a preferred voter");
-        map.level = Since(Level::FIRST);
+        map.level = Level::FIRST;
         assert_eq!((large(&map), map.voters_wanted()), (20, 5), "older levels ignore node size");
     }
 

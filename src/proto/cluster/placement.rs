@@ -46,7 +46,7 @@ pub struct PlacementGroup(pub u32);
 /// The group of a chunk in this cluster.
 pub fn group_in(map: &ClusterMap, hash: &ChunkHash) -> PlacementGroup {
     let word = u32::from_le_bytes([hash.0[0], hash.0[1], hash.0[2], hash.0[3]]);
-    PlacementGroup(word % if map.has_many_groups.0 { MANY_GROUPS } else { PLACEMENT_GROUPS })
+    PlacementGroup(word % if map.has_many_groups { MANY_GROUPS } else { PLACEMENT_GROUPS })
 }
 
 /// The group of a chunk in a cluster with [`PLACEMENT_GROUPS`].
@@ -56,8 +56,8 @@ pub fn group_of(hash: &ChunkHash) -> PlacementGroup {
 
 /// Whether the cluster is large enough for [`MANY_GROUPS`] but has not switched yet.
 pub fn lacks_groups(map: &ClusterMap) -> bool {
-    map.level.0 >= MANY_GROUPS_SINCE
-        && !map.has_many_groups.0
+    map.level >= MANY_GROUPS_SINCE
+        && !map.has_many_groups
         && map.storage_nodes().count() > FEW_GROUPS_NODES_MAX
 }
 

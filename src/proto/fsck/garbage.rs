@@ -36,8 +36,8 @@ impl<P: Probe> Checker<'_, P> {
         let Some(status) = self.probe.status()? else { return Ok(()) };
         let mut members = status.members.iter();
         let (count, advice) =
-            if members.any(|one| one.leader && one.tree.0.level >= LEADER_WATCHES_SINCE) {
-                (status.findings.0.leaked_inodes, "see `dfs status`")
+            if members.any(|one| one.leader && one.metadata.level >= LEADER_WATCHES_SINCE) {
+                (status.findings.leaked_inodes, "see `dfs status`")
             } else {
                 (self.count_stuck_directories(timeout)?, "unless they are open, upgrade the nodes")
             };

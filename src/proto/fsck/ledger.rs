@@ -97,15 +97,15 @@ impl Ledger {
         sum.entries = sum.entries.wrapping_add(counts.entries);
         sum.subdirectories = sum.subdirectories.wrapping_add(counts.subdirectories);
         sum.blocks = sum.blocks.wrapping_add(counts.blocks);
-        sum.quota_names.0 = sum.quota_names.0.wrapping_add(counts.quota_names.0);
-        sum.quota_blocks.0 = sum.quota_blocks.0.wrapping_add(counts.quota_blocks.0);
+        sum.quota_names = sum.quota_names.wrapping_add(counts.quota_names);
+        sum.quota_blocks = sum.quota_blocks.wrapping_add(counts.quota_blocks);
         sum.stamp = counts.stamp.or(sum.stamp);
     }
 
     /// The inodes whose counts are not zero. [`Ledger::evaluate`] needs their current stamps.
     pub fn unbalanced_inodes(&self) -> Vec<InodeId> {
         let is_unbalanced = |sum: &&InodeCounts| {
-            has_wrong_own_counts(sum) || (sum.quota_names.0, sum.quota_blocks.0) != (0, 0)
+            has_wrong_own_counts(sum) || (sum.quota_names, sum.quota_blocks) != (0, 0)
         };
         self.inodes.values().filter(is_unbalanced).map(|sum| sum.ino).collect()
     }
@@ -245,7 +245,7 @@ mod tests {
     fn quota_usage_is_recounted_after_any_change() {
         for (last, errors) in [(5, 1), (6, 0)] {
             let mut quota = counts(2, 0, Some(9));
-            quota.quota_names.0 = -1;
+            quota.quota_names = -1;
             let mut ledger = Ledger::new(None);
             ledger.add(&slice(5, &[quota], &[]));
             ledger.add(&slice(last, &[], &[]));

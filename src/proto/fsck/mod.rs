@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::cluster::map::ClusterMap;
-use crate::level::Needs;
 use crate::limits::{COMMAND_VISITS_MAX, FSCK_GARBAGE_AFTER};
 use crate::status::Status;
 use crate::types::{ChunkHash, InodeId, NodeId};
@@ -524,7 +523,7 @@ impl<P: Probe> Checker<'_, P> {
 
     /// Adds the paths of the wanted files to the report.
     fn resolve_paths(&mut self, wanted: &[InodeId]) -> Result<(), Status> {
-        let visible = |after| Check::VisibleNames(Needs((after, wanted.to_vec())));
+        let visible = |after| Check::VisibleNames { after, wanted: wanted.to_vec() };
         let entries = match paths::scan_names(|check| self.query_leader(check), visible) {
             Err(Status::NotSupported) => paths::scan_names(
                 |check| self.query_leader(check),
@@ -547,8 +546,8 @@ fn describe_counts(inode: &InodeCounts) -> String {
         (inode.entries, "entries"),
         (inode.subdirectories, "subdirectories"),
         (inode.blocks, "blocks of 512 bytes"),
-        (inode.quota_names.0, "names in its quota"),
-        (inode.quota_blocks.0, "blocks of 512 bytes in its quota"),
+        (inode.quota_names, "names in its quota"),
+        (inode.quota_blocks, "blocks of 512 bytes in its quota"),
     ];
     let wrong = counts
         .iter()

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::level::Needs;
 use crate::status::Status;
 use crate::types::{InodeId, Name, ROOT};
 use crate::wire::fsck::{Check, Checked, FoundName};
@@ -34,11 +33,11 @@ pub fn temporary_files(
     leader: impl FnMut(Check) -> Result<Checked, Status>,
     max: usize,
 ) -> Result<Vec<Vec<u8>>, Status> {
-    let mut entries = match scan_names(leader, |after| Check::VisibleNames(Needs((after, vec![]))))
-    {
-        Err(Status::NotSupported) => Vec::new(),
-        entries => entries?,
-    };
+    let mut entries =
+        match scan_names(leader, |after| Check::VisibleNames { after, wanted: vec![] }) {
+            Err(Status::NotSupported) => Vec::new(),
+            entries => entries?,
+        };
     entries.retain(|entry| entry.name != Name::snapshots());
     let files = entries.iter().filter(|entry| is_temporary_name(entry.name.as_bytes()));
     let mut files = Vec::from_iter(files.map(|entry| entry.ino));

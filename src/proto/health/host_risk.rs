@@ -42,7 +42,7 @@ pub(super) fn host_risk(report: &StatusReport) -> Option<String> {
         ));
     }
     // A cluster in mid-upgrade cannot spread across hosts yet.
-    if report.trees.0.level < HOST_ZONES_SINCE {
+    if report.metadata.level < HOST_ZONES_SINCE {
         return None;
     }
     unprotected_host(&hosts).or_else(|| essential_domain(report, &domains))
@@ -93,7 +93,7 @@ fn essential_domain(
             ));
         }
     }
-    let colocated = report.findings.0.colocated_chunks;
+    let colocated = report.findings.colocated_chunks;
     let advice = match report.repair.misplaced_chunks {
         0 => &format!("add memory {place} the other {kind}s"),
         _ => "rebalancing is running",
@@ -108,7 +108,7 @@ fn essential_domain(
 fn is_suspect(node: &MemberReport) -> bool {
     // A voter that is merely behind in the log has no `silent_ms` either, but has reported to this
     // leader.
-    let has_reported = node.tree.0.applied > 0 || node.resident > 0;
+    let has_reported = node.metadata.applied > 0 || node.resident > 0;
     node.member.state != MemberState::Dead
         && (node.voter || node.recorded_chunks > 0)
         && node.silent_ms.map_or(!has_reported, |silence| silence >= SUSPECT_AFTER_MS)
@@ -133,7 +133,7 @@ mod tests {
             MemberReport { member, voter: port < 3, ..template.clone() }
         };
         report.members = (0..).zip(layout.split(' ')).map(node).collect();
-        report.trees.0.level = Level::OWN;
+        report.metadata.level = Level::OWN;
         report
     }
 
@@ -161,7 +161,7 @@ mod tests {
             let text = host_risk(&report).unwrap_or_default();
             assert!(text.starts_with(expected), "{layout}: {text}");
             assert_eq!(text.is_empty(), expected.is_empty(), "{layout}: {text}");
-            report.trees.0.level = Level::new(22);
+            report.metadata.level = Level::new(22);
             assert_eq!(host_risk(&report), None, "{layout} in mid-upgrade");
         }
     }
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn data_in_one_zone_is_a_risk() {
         let mut report = report("a/x b/y c/z d/x");
-        report.findings.0.colocated_chunks = 2;
+        report.findings.colocated_chunks = 2;
         assert!(host_risk(&report).unwrap().starts_with("2 chunks have all replicas in one zone"));
         (report.members[1].member.memory, report.members[2].member.memory) = (0, 0);
         assert!(host_risk(&report).unwrap().starts_with("all replicas are in zone x"));
@@ -188,7 +188,7 @@ mod tests {
             let is_risk = |silent_ms, applied| {
                 let mut report = report(layout);
                 report.members[2].silent_ms = silent_ms;
-                report.members[2].tree.0.applied = applied;
+                report.members[2].metadata.applied = applied;
                 host_risk(&report).is_some()
             };
             assert!(!is_risk(Some(SUSPECT_AFTER_MS - 1), 1));

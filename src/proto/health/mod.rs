@@ -79,7 +79,7 @@ codes! {
     DataLost = "DATA_LOST", Critical,
         "Some file data has no live replica. Reconnect any partitioned nodes; `dfs fsck` lists \
          the affected files";
-    TreesDiffer = "TREES_DIFFER", Critical,
+    NamespacesDiffer = "TREES_DIFFER", Critical,
         "The metadata replicas have diverged and no quorum agrees. Back up what you need, start a \
          new cluster, and report the bug with the node logs";
     Full = "FULL", Critical,
@@ -172,7 +172,7 @@ pub fn problems(report: &StatusReport, leaderless: Option<&str>) -> Vec<Problem>
         let members = report.members.iter();
         let texts = check_cluster(code, report, leaderless)
             .into_iter()
-            .chain(members.filter_map(|member| check_member(code, member, &report.findings.0)));
+            .chain(members.filter_map(|member| check_member(code, member, &report.findings)));
         problem_list.extend(texts.map(|text| Problem { code, text }));
     }
     problem_list.sort_by_key(|problem| std::cmp::Reverse(problem.code.severity()));
@@ -205,7 +205,7 @@ pub fn sentence(report: &StatusReport, problems: &[Problem]) -> String {
 /// Returns a suffix for the health summary that counts the chunks in single-replica directories, if
 /// there are any.
 pub fn unreplicated_text(report: &StatusReport) -> String {
-    match report.members.iter().map(|node| node.unreplicated_chunks.0).sum::<u64>() {
+    match report.members.iter().map(|node| node.unreplicated_chunks).sum::<u64>() {
         0 => String::new(),
         chunks => format!(", except {chunks} in directories that keep one copy"),
     }
@@ -214,7 +214,7 @@ pub fn unreplicated_text(report: &StatusReport) -> String {
 fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) -> Option<String> {
     let has_cluster = report.cluster.0 != 0;
     let space = &report.space;
-    let findings = &report.findings.0;
+    let findings = &report.findings;
     match code {
         Code::NoCluster => (!has_cluster).then(|| {
             let waits = "no cluster yet: the node is waiting for the peers listed in its log";
@@ -244,7 +244,7 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
                 findings.quarantined.join(", ")
             )
         }),
-        Code::ClusterConflict => findings.conflicting_cluster.0.as_ref().map(|(cluster, at)| {
+        Code::ClusterConflict => findings.conflicting_cluster.as_ref().map(|(cluster, at)| {
             format!(
                 "another cluster ({cluster}, at {at}) claims the same addresses; before you \
                  restart any node, copy the files you need from one cluster and shut it down"
@@ -252,13 +252,13 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
         }),
         Code::HostRisk => host_risk::host_risk(report),
         Code::Restoring => {
-            saves::restoring(findings.saves.0.as_ref()?, report.why_degraded.as_deref())
+            saves::restoring(findings.saves.as_ref()?, report.why_degraded.as_deref())
         }
         Code::RestoreFailed => {
-            saves::restore_failure(findings.saves.0.as_ref()?, findings.too_old.0.as_ref())
+            saves::restore_failure(findings.saves.as_ref()?, findings.too_old.as_ref())
         }
-        Code::SaveLate => saves::shortfall(findings.saves.0.as_ref()?),
-        Code::SaveFailed => saves::save_failure(findings.saves.0.as_ref()?),
+        Code::SaveLate => saves::shortfall(findings.saves.as_ref()?),
+        Code::SaveFailed => saves::save_failure(findings.saves.as_ref()?),
         Code::GarbageStuck => (findings.leaked_inodes > 0).then(|| {
             format!(
                 "{} or more deleted files or directories are not being freed; look for stopped \
@@ -287,10 +287,10 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
             snapshots, or start nodes with more --memory"
                 .to_string(),
         ),
-        Code::Full => (percent_used(space) >= 100 || findings.refuses_writes.0).then(|| {
+        Code::Full => (percent_used(space) >= 100 || findings.refuses_writes).then(|| {
             "the cluster is full and writes fail; remove files or start more nodes".to_string()
         }),
-        Code::NearlyFull if findings.refuses_writes.0 => None,
+        Code::NearlyFull if findings.refuses_writes => None,
         Code::NearlyFull => {
             let bytes = percent_used(space);
             let metadata = percent_of_metadata(report);
@@ -308,25 +308,25 @@ fn check_cluster(code: Code, report: &StatusReport, leaderless: Option<&str>) ->
         // Skip this check if `NO_CLUSTER` or `NO_LEADER` already explains the problem.
         Code::TooFewNodes if has_cluster && leaderless.is_none() => report.why_degraded.clone(),
         Code::CopiesMissing => under_replication(report),
-        Code::TreesDiffer => report.trees.0.differ.then(|| {
+        Code::NamespacesDiffer => report.metadata.differ.then(|| {
             "the metadata replicas have diverged and no quorum agrees; back up what you need and \
              report the bug with the node logs"
                 .to_string()
         }),
-        Code::ChangeSkipped => (report.trees.0.skipped > 0).then(|| {
+        Code::ChangeSkipped => (report.metadata.skipped > 0).then(|| {
             format!(
                 "a bug made all nodes skip log entry {}, and the application got an error; report \
                  the bug with the node logs",
-                report.trees.0.skipped
+                report.metadata.skipped
             )
         }),
         Code::NodeSlow => slow_nodes(report),
         Code::MixedReleases => older_nodes(report),
-        Code::OldMounts => (findings.old_mounts.0 > 0).then(|| {
+        Code::OldMounts => (findings.old_mounts > 0).then(|| {
             format!(
                 "{} an old release (below level 25) that can overwrite data; see `dfs sessions`, \
                  then upgrade and mount again",
-                count(findings.old_mounts.0, "mount runs", "mounts run")
+                count(findings.old_mounts, "mount runs", "mounts run")
             )
         }),
         _ => None,
@@ -338,7 +338,7 @@ pub fn lost_chunks(report: &StatusReport) -> u64 {
     if !report.repair.known {
         return 0;
     }
-    report.repair.lost_chunks.saturating_sub(report.findings.0.unavailable_chunks)
+    report.repair.lost_chunks.saturating_sub(report.findings.unavailable_chunks)
 }
 
 /// Builds a partial cluster map from the report, for use with [`crate::cluster::capacity`].
@@ -359,7 +359,7 @@ fn percent_used(space: &Space) -> u128 {
 
 /// The memory limit for metadata, unless the node is too old to report it.
 pub fn metadata_limit(report: &StatusReport) -> Option<u64> {
-    Some(report.findings.0.namespace_bytes_max.0).filter(|limit| *limit > 0)
+    Some(report.findings.namespace_bytes_max).filter(|limit| *limit > 0)
 }
 
 /// Percentage of the metadata limit in use. Every voter stores the whole namespace within a fixed
@@ -397,7 +397,7 @@ fn under_replication(report: &StatusReport) -> Option<String> {
         return None;
     }
     let storage_count = report.members.iter().filter(|node| node.member.takes_chunks()).count();
-    let blocked = report.findings.0.blocked_chunks;
+    let blocked = report.findings.blocked_chunks;
     let advice = match repair.seconds_left {
         _ if storage_count < report.replicas.into() => "repair needs more nodes".to_string(),
         _ if blocked > 0 => {
@@ -411,7 +411,7 @@ fn under_replication(report: &StatusReport) -> Option<String> {
 
 fn slow_nodes(report: &StatusReport) -> Option<String> {
     let members = report.members.iter().map(|node| &node.member);
-    let slow = members.filter(|member| report.findings.0.slow_nodes.contains(&member.id));
+    let slow = members.filter(|member| report.findings.slow_nodes.contains(&member.id));
     let slow: Vec<String> = slow.map(|member| member.address.to_string()).collect();
     let is = if slow.len() == 1 { "is" } else { "are" };
     (!slow.is_empty()).then(|| {
@@ -423,8 +423,8 @@ fn slow_nodes(report: &StatusReport) -> Option<String> {
 fn older_nodes(report: &StatusReport) -> Option<String> {
     let live: Vec<&MemberReport> =
         report.members.iter().filter(|node| node.silent_ms.is_some()).collect();
-    let newest = live.iter().map(|node| node.tree.0.level).max()?;
-    let older = live.iter().filter(|node| node.tree.0.level < newest);
+    let newest = live.iter().map(|node| node.metadata.level).max()?;
+    let older = live.iter().filter(|node| node.metadata.level < newest);
     let older: Vec<String> = older.map(|node| node.member.address.to_string()).collect();
     (report.from_leader && !older.is_empty()).then(|| {
         format!(
@@ -457,10 +457,10 @@ fn check_member(code: Code, report: &MemberReport, findings: &Findings) -> Optio
                 _ => ", and the other nodes are full, so add a node or remove files",
             }
         )),
-        Code::NodeHalted if report.tree.0.is_halted && report.tree.0.applied == 0 => {
+        Code::NodeHalted if report.metadata.is_halted && report.metadata.applied == 0 => {
             Some(format!("{address} fell far behind and is fetching the metadata again"))
         }
-        Code::NodeHalted if report.tree.0.is_halted => Some(format!(
+        Code::NodeHalted if report.metadata.is_halted => Some(format!(
             "{address} halted because of a bug and is resynchronizing its metadata; report the bug \
              with its log"
         )),
@@ -498,8 +498,8 @@ pub mod tests {
             resident: 0,
             scrubbed: Default::default(),
             silent_ms: Some(1),
-            tree: Default::default(),
-            is_store: Default::default(),
+            metadata: Default::default(),
+            is_data_node: Default::default(),
             unreplicated_chunks: Default::default(),
         };
         StatusReport {
@@ -522,7 +522,7 @@ pub mod tests {
             voters: 3,
             repair: RepairReport { known: true, ..RepairReport::default() },
             recovery: Default::default(),
-            trees: Default::default(),
+            metadata: Default::default(),
             findings: Default::default(),
         }
     }
@@ -558,10 +558,10 @@ pub mod tests {
     #[test]
     fn reports_mixed_releases() {
         let (sentence, codes) = evaluate(|report| {
-            report.members[1].tree.0.level = Level::new(13);
+            report.members[1].metadata.level = Level::new(13);
         });
         assert_eq!((&sentence[..8], codes), ("Healthy:", vec!["MIXED_RELEASES"]));
-        let newer = |node: &mut MemberReport| node.tree.0.level = Level::new(13);
+        let newer = |node: &mut MemberReport| node.metadata.level = Level::new(13);
         assert_eq!(evaluate(|report| report.members.iter_mut().for_each(newer)).1.len(), 0);
     }
 
@@ -653,7 +653,7 @@ pub mod tests {
     #[test]
     fn metadata_usage_is_measured_in_bytes() {
         let mut report = healthy();
-        report.findings.0.namespace_bytes_max.0 = 1000;
+        report.findings.namespace_bytes_max = 1000;
         for (bytes, available, code) in [(900, 50, Code::NearlyFull), (1000, 0, Code::Full)] {
             report.namespace_bytes = bytes;
             report.space =

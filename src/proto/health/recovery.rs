@@ -131,10 +131,10 @@ pub fn plan(seen: &[Seen]) -> Result<Plan, String> {
 /// Returns an error message suffix that lists the metadata nodes, if the survivors know them.
 fn metadata_nodes_hint(seen: &[Seen]) -> String {
     let members = || seen.iter().flat_map(|(_, report)| &report.members);
-    let metadata_nodes = members().filter(|node| !node.is_store.0);
+    let metadata_nodes = members().filter(|node| !node.is_data_node);
     let metadata_nodes: BTreeSet<String> =
         metadata_nodes.map(|node| node.member.address.to_string()).collect();
-    if metadata_nodes.is_empty() || !members().any(|node| node.is_store.0) {
+    if metadata_nodes.is_empty() || !members().any(|node| node.is_data_node) {
         return String::new();
     }
     let metadata_nodes: Vec<String> = metadata_nodes.into_iter().collect();
@@ -207,8 +207,8 @@ fn joiners(seen: &[Seen], address: &Address, related: impl Fn(ClusterId) -> bool
 /// Whether the reporting node has joined the recovered cluster and received the namespace. Unless
 /// `copies_tree` is set, joining as a data node is enough.
 pub fn has_joined(report: &StatusReport, cluster: ClusterId, copies_tree: bool) -> bool {
-    let is_store = report.trees.0.is_store.0 && !copies_tree;
-    report.cluster == cluster && (report.recovery.log.1 > 0 || is_store)
+    let is_data_node = report.metadata.is_data_node && !copies_tree;
+    report.cluster == cluster && (report.recovery.log.1 > 0 || is_data_node)
 }
 
 /// Returns the node with the most up-to-date log, which contains every committed entry that any of
@@ -356,7 +356,7 @@ mod tests {
             !has_joined(&report, NEW, false),
             "a metadata node has not joined until it has the namespace"
         );
-        report.trees.0.is_store.0 = true;
+        report.metadata.is_data_node = true;
         assert!(has_joined(&report, NEW, false) && !has_joined(&report, OLD, false));
         assert!(
             !has_joined(&report, NEW, true),
@@ -405,7 +405,7 @@ mod tests {
         assert!(plan(&[]).is_err());
         let mut store = seen(6, OLD, (0, 0));
         store.1.members = healthy().members;
-        store.1.members[2].is_store.0 = true;
+        store.1.members[2].is_data_node = true;
         assert!(plan(&[store]).unwrap_err().ends_with("metadata nodes: n:1 n:2"));
         assert!(
             plan(&[leading(1, OLD), leading(2, ClusterId(9))])

@@ -50,7 +50,7 @@ pub(super) fn save_failure(saves: &SavesReport) -> Option<String> {
 }
 
 pub(super) fn shortfall(saves: &SavesReport) -> Option<String> {
-    let (saver, text) = saves.shortfall.0.as_ref()?;
+    let (saver, text) = saves.shortfall.as_ref()?;
     let is_explained = effect_of_restore(saves).is_some() || save_failure(saves).is_some();
     (!is_explained).then(|| format!("{saver} {text}"))
 }

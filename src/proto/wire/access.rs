@@ -56,30 +56,30 @@ pub fn needed(request: &Request) -> Access {
         | Request::Sessions(_)
         | Request::Identify
         | Request::OpenSession { .. }
-        | Request::OpenEarlySession(_)
+        | Request::OpenEarlySession
         | Request::OpenLibrarySession(_)
-        | Request::SetReconnecting(_)
+        | Request::SetReconnecting
         | Request::Renew { .. }
         | Request::RenewAfter(_)
         | Request::EndSession
         | Request::Resume(_)
         | Request::Query(_)
-        | Request::Inspect(_)
+        | Request::Inspect { .. }
         | Request::SetRevokeDelay(_)
         | Request::Recalled { .. }
-        | Request::ReturnRights { .. }
+        | Request::ReturnDelegations { .. }
         | Request::Get { .. }
         | Request::SlowNode(_)
         | Request::Crowded(_)
         | Request::Suspect { .. } => Access::Reader,
-        Request::WriteRefused(_) | Request::RecallProgress(_) => Access::Client,
+        Request::WriteRefused | Request::RecallProgress { .. } => Access::Client,
         Request::Namespace { op, .. } => required_for_op(op),
         Request::Put { .. }
         | Request::PutExisting { .. }
         | Request::PutCompressed(_)
         | Request::PutGranted(_) => Access::Client,
         Request::Shutdown
-        | Request::ShutdownUnsaved(_)
+        | Request::ShutdownUnsaved
         | Request::Drain { .. }
         | Request::Evict(_)
         | Request::Debug(_)
@@ -95,13 +95,13 @@ pub fn needed(request: &Request) -> Access {
         | Request::Stored(_)
         | Request::Compress(_)
         | Request::Pressure(_)
-        | Request::PaceRebalancing(_)
+        | Request::PaceRebalancing
         | Request::Leave
         | Request::Keep(_)
         | Request::Copy(_)
-        | Request::Probe(_)
+        | Request::Probe
         | Request::Claim(_)
-        | Request::ClaimFormer(_)
+        | Request::ClaimFormer { .. }
         | Request::Rival(_)
         | Request::Saver(_)
         | Request::Survey => Access::Node,
@@ -117,7 +117,7 @@ fn required_for_op(op: &Op) -> Access {
         // because such clients hold no write delegation to return.
         Op::ReturnWrite { .. } => Access::Reader,
         // This adds one empty, unlinked file per session, to which a reader cannot write.
-        Op::BeginSave(_) => Access::Reader,
+        Op::BeginSave => Access::Reader,
         // This only computes usage.
         Op::Measure(_) => Access::Reader,
         // A client cancels a pending operation by sending a no-op under the same request number.
@@ -127,7 +127,7 @@ fn required_for_op(op: &Op) -> Access {
         | Op::Link { .. }
         | Op::StageFile(_)
         | Op::Publish(_)
-        | Op::StageTree(_)
+        | Op::StageTree
         | Op::Unlink { .. }
         | Op::Rmdir { .. }
         | Op::Pipelined(_)
@@ -155,6 +155,6 @@ fn required_for_op(op: &Op) -> Access {
         | Op::ClaimStores(_)
         | Op::ReleaseStores(_)
         | Op::Batch(_)
-        | Op::XattrBatch(_) => Access::Client,
+        | Op::XattrBatch { .. } => Access::Client,
     }
 }

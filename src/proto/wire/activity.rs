@@ -127,7 +127,7 @@ pub struct Waiting {
     /// Recalls that clients have not acknowledged yet.
     pub recalls: u64,
     /// Delegations held by clients.
-    pub rights: u64,
+    pub delegations: u64,
     /// Recalls sent since this node became the leader.
     pub recalls_sent: u64,
 }

@@ -1,7 +1,7 @@
 //! Congestion notification for inline data, like ECN in TCP. The leader must pass inline data on to
 //! other nodes. While its log has a backlog, it marks its replies to operations with such data.
 
-use crate::level::{Level, Needs};
+use crate::level::Level;
 use crate::limits;
 use crate::wire::batch::{Change, NewName};
 use crate::wire::namespace::{Op, Patch, Source, WriteIf};
@@ -16,11 +16,9 @@ pub fn avoidable_bytes(op: &Op) -> usize {
         if_worth_a_chunk(inline.map(|patch| patch.length as usize).sum())
     };
     match op {
-        Op::Write { patches, .. } | Op::WriteIf(Needs(WriteIf { patches, .. })) => {
-            in_patches(patches)
-        }
+        Op::Write { patches, .. } | Op::WriteIf(WriteIf { patches, .. }) => in_patches(patches),
         Op::Commit(commits) => commits.iter().map(|commit| in_patches(&commit.patches)).sum(),
-        Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
+        Op::Batch(batch) | Op::XattrBatch { batch, .. } => {
             batch.steps.iter().map(|step| avoidable_bytes_in(&step.change)).sum()
         }
         _ => 0,
@@ -29,7 +27,7 @@ pub fn avoidable_bytes(op: &Op) -> usize {
 
 /// Like [`avoidable_bytes`], for a journal entry.
 pub fn avoidable_bytes_in(change: &Change) -> usize {
-    let Change::Name(Needs(NewName { content: Some(content), .. })) = change else { return 0 };
+    let Change::Name(NewName { content: Some(content), .. }) = change else { return 0 };
     if_worth_a_chunk(content.bytes.len())
 }
 

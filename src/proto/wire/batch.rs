@@ -8,7 +8,6 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::level::Needs;
 use crate::types::{InodeId, Name, Timestamp};
 
 use super::inode::{ChunkClaim, NewKind, RenameMode, SetAttributes};
@@ -53,11 +52,11 @@ pub enum Change {
         ino: InodeId,
     },
     /// Links or renames a file, optionally with its data inline.
-    Name(Needs<16, NewName>),
+    Name(NewName),
     /// Like `Name`, with the file's data in an uploaded chunk.
-    StoredName(Needs<16, StoredName>),
+    StoredName(StoredName),
     /// Stands in for journal entries that cancel each other out.
-    Undone(Needs<19, Coalesced>),
+    Undone(Coalesced),
 }
 
 /// Replaces consecutive journal entries that only affect inodes created and removed within the same
@@ -144,10 +143,8 @@ impl Change {
             Change::Rename { from_parent, to_parent, .. } => {
                 (Some(*from_parent), Some(*to_parent).filter(|to| to != from_parent))
             }
-            Change::Name(Needs(NewName { parent, from, .. }))
-            | Change::StoredName(Needs(StoredName {
-                name: NewName { parent, from, .. }, ..
-            })) => {
+            Change::Name(NewName { parent, from, .. })
+            | Change::StoredName(StoredName { name: NewName { parent, from, .. }, .. }) => {
                 let from = from.as_ref().map(|(directory, _)| *directory);
                 (Some(*parent), from.filter(|from| from != parent))
             }
@@ -161,13 +158,13 @@ impl Change {
     }
 
     fn coalesced_directories(&self) -> &[CoalescedDirectory] {
-        let Change::Undone(Needs(coalesced)) = self else { return &[] };
+        let Change::Undone(coalesced) = self else { return &[] };
         &coalesced.directories
     }
 
     /// Number of journal sequence numbers that the change consumes.
     pub fn numbers(&self) -> u64 {
-        let Change::Undone(Needs(coalesced)) = self else { return 1 };
+        let Change::Undone(coalesced) = self else { return 1 };
         coalesced.steps.into()
     }
 
@@ -182,8 +179,8 @@ impl Change {
             Change::Create { ino, .. }
             | Change::SetAttributes { ino, .. }
             | Change::ReturnWrite { ino }
-            | Change::Name(Needs(NewName { ino, .. }))
-            | Change::StoredName(Needs(StoredName { name: NewName { ino, .. }, .. })) => Some(*ino),
+            | Change::Name(NewName { ino, .. })
+            | Change::StoredName(StoredName { name: NewName { ino, .. }, .. }) => Some(*ino),
             Change::Unlink { .. }
             | Change::Rmdir { .. }
             | Change::Rename { .. }
@@ -193,7 +190,7 @@ impl Change {
 
     /// The chunk that the change adds to a file, if any.
     pub fn chunk(&self) -> Option<&ChunkClaim> {
-        let Change::StoredName(Needs(StoredName { chunk, .. })) = self else { return None };
+        let Change::StoredName(StoredName { chunk, .. }) = self else { return None };
         Some(chunk)
     }
 }

@@ -5,7 +5,6 @@
 //! can cause, such as `EFBIG` or `ENOENT`, are left to the request handlers.
 
 use crate::cluster::map::{ClusterMap, Member};
-use crate::level::Needs;
 use crate::limits;
 use crate::posix::xattr::XattrName;
 use crate::status::Status;
@@ -57,17 +56,17 @@ pub fn op(op: &Op) -> Result<(), Status> {
         Op::Link { name, .. } | Op::Unlink { name, .. } | Op::Rmdir { name, .. } => {
             self::name(name)
         }
-        Op::StageFile(Needs(new)) => name(&new.name),
-        Op::Publish(Needs(file)) => name(&file.name),
-        Op::StageTree(_) => Ok(()),
-        Op::Pipelined(Needs(pipelined)) => self::op(&pipelined.op()),
+        Op::StageFile(new) => name(&new.name),
+        Op::Publish(file) => name(&file.name),
+        Op::StageTree => Ok(()),
+        Op::Pipelined(pipelined) => self::op(&pipelined.op()),
         Op::Rename { from_name, to_name, .. } => {
             name(from_name)?;
             name(to_name)
         }
         Op::SetAttributes { set, .. } => times(set),
         Op::Write { patches, chunks, .. } => content(patches, chunks, limits::WRITE_PATCHES_MAX),
-        Op::WriteIf(Needs(WriteIf { patches, chunks, condition, .. })) => match condition {
+        Op::WriteIf(WriteIf { patches, chunks, condition, .. }) => match condition {
             WriteCondition::None => content(patches, chunks, limits::WRITE_PATCHES_MAX),
             WriteCondition::Digest(_) => {
                 content(patches, chunks, limits::WRITE_PATCHES_MAX)?;
@@ -79,7 +78,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
             }
         },
         Op::Compact { patches, chunks, .. } => content(patches, chunks, limits::SLOT_EXTENTS_MAX),
-        Op::CompactFiles(Needs(files)) => {
+        Op::CompactFiles(files) => {
             let patches: usize = files.iter().map(|file| file.patches.len()).sum();
             require(
                 (1..=limits::LAYOUTS_ANSWER_MAX).contains(&files.len())
@@ -90,7 +89,7 @@ pub fn op(op: &Op) -> Result<(), Status> {
                 content(&file.patches, &file.chunks, limits::WRITE_PATCHES_MAX)
             })
         }
-        Op::MarkRead(Needs(files)) => require(files.len() <= MARKED_FILES_MAX),
+        Op::MarkRead(files) => require(files.len() <= MARKED_FILES_MAX),
         Op::Commit(commits) => self::commits(commits),
         Op::SetXattr { name, value, .. } => {
             require(value.len() <= limits::XATTR_VALUE_BYTES_MAX)?;
@@ -102,17 +101,13 @@ pub fn op(op: &Op) -> Result<(), Status> {
         | Op::ReleaseStores(_)
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
-        | Op::BeginSave(_)
+        | Op::BeginSave
         | Op::AdjustCredit(_) => Ok(()),
-        Op::AcquireWrites(Needs(inos)) => {
-            require((1..=limits::ACQUIRED_INODES_MAX).contains(&inos.len()))
-        }
-        Op::Fork(Needs(Fork { name, .. })) | Op::RemoveTree(Needs(RemoveTree { name, .. })) => {
-            self::name(name)
-        }
+        Op::AcquireWrites(inos) => require((1..=limits::ACQUIRED_INODES_MAX).contains(&inos.len())),
+        Op::Fork(Fork { name, .. }) | Op::RemoveTree(RemoveTree { name, .. }) => self::name(name),
         Op::Measure(_) | Op::OpenSnapshots(_) | Op::SetQuota(_) => Ok(()),
         Op::Batch(batch) => self::batch(batch),
-        Op::XattrBatch(Needs((batch, xattrs))) => {
+        Op::XattrBatch { batch, xattrs } => {
             require(xattrs.len() <= batch.steps.len())?;
             xattrs.iter().flatten().try_for_each(|xattr| xattr_name(&xattr.name))?;
             self::batch(batch)
@@ -174,12 +169,12 @@ fn journal_entry(journal_entry: &JournalEntry) -> Result<(), Status> {
         }
         Change::SetAttributes { set, .. } => times(set),
         Change::ReturnWrite { .. } => Ok(()),
-        Change::Name(Needs(new)) => new_name(new),
-        Change::StoredName(Needs(StoredName { name, chunk })) => {
+        Change::Name(new) => new_name(new),
+        Change::StoredName(StoredName { name, chunk }) => {
             chunk_claim(chunk)?;
             new_name(name)
         }
-        Change::Undone(Needs(coalesced)) => {
+        Change::Undone(coalesced) => {
             require((1..=limits::JOURNAL_ENTRIES_MAX).contains(&(coalesced.steps as usize)))?;
             coalesced.directories.iter().try_for_each(|directory| {
                 require(directory.changes <= coalesced.steps)?;
@@ -215,65 +210,65 @@ fn times(set: &SetAttributes) -> Result<(), Status> {
 fn request(request: &Request) -> Result<(), Status> {
     match request {
         Request::Namespace { op, .. } => self::op(op),
-        Request::Query(query) | Request::Inspect(Needs((query, _))) => self::query(query),
-        Request::SetRevokeDelay(Needs(millis)) => {
+        Request::Query(query) | Request::Inspect { query, .. } => self::query(query),
+        Request::SetRevokeDelay(millis) => {
             require(u128::from(*millis) <= limits::SESSION_EXPIRY_DELAY.as_millis())
         }
         Request::Get { range, .. } => chunk_range(range),
         Request::Join { member } => self::member(member),
         Request::Rejoin { join_at, .. } => address(join_at),
-        Request::Claim(Needs(claim)) | Request::Rival(Needs(claim)) => address(&claim.join_at),
-        Request::ClaimFormer(Needs((claim, known))) => {
+        Request::Claim(claim) | Request::Rival(claim) => address(&claim.join_at),
+        Request::ClaimFormer { claim, addresses: known } => {
             require(known.len() <= limits::NODES_MAX).and_then(|()| address(&claim.join_at))
         }
         Request::DeleteUploads { items }
         | Request::Audit { items }
         | Request::LostCopies { items } => require(items.len() <= limits::CHUNK_ITEMS_MAX),
-        Request::Copied { copies }
-        | Request::Keep(Needs(copies))
-        | Request::Compress(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
-        Request::Stored(Needs(copies)) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
-        Request::PutCompressed(Needs(upload)) | Request::PutGranted(Needs(upload)) => {
+        Request::Copied { copies } | Request::Keep(copies) | Request::Compress(copies) => {
+            require(copies.len() <= limits::CHUNK_ITEMS_MAX)
+        }
+        Request::Stored(copies) => require(copies.len() <= limits::CHUNK_ITEMS_MAX),
+        Request::PutCompressed(upload) | Request::PutGranted(upload) => {
             require(upload.length as usize <= limits::CHUNK_BYTES_MAX)
         }
-        Request::Copy(Needs(orders)) => require(
+        Request::Copy(orders) => require(
             orders.len() <= limits::CHUNK_ITEMS_MAX
                 && orders.iter().all(|order| order.holders.len() <= limits::HOLDERS_MAX),
         ),
-        Request::Crowded(Needs(nodes)) => require(nodes.len() <= limits::NODES_MAX),
+        Request::Crowded(nodes) => require(nodes.len() <= limits::NODES_MAX),
         Request::Ping { low_on_space, .. } => require(low_on_space.len() <= limits::NODES_MAX),
-        Request::ReturnRights { rights } => self::delegations(rights),
+        Request::ReturnDelegations { delegations } => self::delegations(delegations),
         Request::Renew { committing_recalls, .. }
-        | Request::RecallProgress(Needs((_, committing_recalls)))
-        | Request::RenewAfter(Needs(RenewAfter { committing_recalls, .. })) => {
+        | Request::RecallProgress { numbers: committing_recalls, .. }
+        | Request::RenewAfter(RenewAfter { committing_recalls, .. }) => {
             require(committing_recalls.len() <= limits::CLIENT_RECALLS_MAX)
         }
         Request::Fsck(check) => self::check(check),
-        Request::Describe(Needs(description)) => require(description.sanitized() == **description),
+        Request::Describe(description) => require(description.sanitized() == **description),
         Request::Map { .. }
         | Request::Status
         | Request::Activity
         | Request::Sessions(_)
         | Request::Evict(_)
-        | Request::WriteRefused(_)
+        | Request::WriteRefused
         | Request::OpenSession { .. }
-        | Request::OpenEarlySession(_)
+        | Request::OpenEarlySession
         | Request::OpenLibrarySession(_)
-        | Request::SetReconnecting(_)
+        | Request::SetReconnecting
         | Request::Saver(_)
         | Request::Recalled { .. }
         | Request::EndSession
         | Request::Resume(_)
         | Request::Shutdown
-        | Request::ShutdownUnsaved(_)
+        | Request::ShutdownUnsaved
         | Request::Drain { .. }
         | Request::Put { .. }
         | Request::PutExisting { .. }
         | Request::Suspect { .. }
-        | Request::Probe(_)
+        | Request::Probe
         | Request::SlowNode(_)
         | Request::Pressure(_)
-        | Request::PaceRebalancing(_)
+        | Request::PaceRebalancing
         | Request::Identify
         | Request::Leave
         | Request::Recover { .. }
@@ -285,28 +280,26 @@ fn request(request: &Request) -> Result<(), Status> {
 /// Validates a namespace query.
 pub fn query(query: &Query) -> Result<(), Status> {
     match query {
-        Query::Lookup { name, .. } | Query::LookupFile(Needs((_, name))) => self::name(name),
+        Query::Lookup { name, .. } | Query::LookupFile { name, .. } => self::name(name),
         // Allow twice the real path limit, so that a slightly overlong path gets `NameTooLong`
         // instead of a disconnect. Some bound is needed here, because a frame full of short names
         // takes several times its size in memory.
-        Query::Resolve { path } | Query::Find(Needs(path)) => {
+        Query::Resolve { path } | Query::Find(path) => {
             require(path.len() <= 2 * limits::PATH_NAMES_MAX)?;
             path.iter().try_for_each(name)
         }
         Query::Extents { range, .. } => no_overflow(range.offset, range.length),
-        Query::Layouts { files } | Query::XattrSets(Needs(files)) => {
+        Query::Layouts { files } | Query::XattrSets(files) => {
             require(files.len() <= limits::LAYOUTS_ANSWER_MAX)
         }
         Query::Xattr { name, .. } => xattr_name(name),
-        Query::SnapshotSizes(Needs(inos)) => require(inos.len() <= SNAPSHOT_BATCH_MAX),
-        Query::Compare(Needs(pending)) => {
+        Query::SnapshotSizes(inos) => require(inos.len() <= SNAPSHOT_BATCH_MAX),
+        Query::Compare(pending) => {
             require(pending.len() <= SNAPSHOT_BATCH_MAX)?;
             require(pending.iter().flat_map(|item| &item.after).all(|name| name.check().is_ok()))
         }
-        Query::OwnEntries(Needs(directories)) => {
-            require(directories.len() <= limits::READDIR_ENTRIES_MAX)
-        }
-        Query::Origins(Needs(inos)) | Query::QuotaPolicies(Needs(inos)) => {
+        Query::OwnEntries(directories) => require(directories.len() <= limits::READDIR_ENTRIES_MAX),
+        Query::Origins(inos) | Query::QuotaPolicies(inos) => {
             require(inos.len() <= limits::READDIR_ENTRIES_MAX)
         }
         Query::Attributes { .. }
@@ -318,19 +311,19 @@ pub fn query(query: &Query) -> Result<(), Status> {
         | Query::Sync(_)
         | Query::Seek { .. }
         | Query::Snapshots(_)
-        | Query::Files(_)
+        | Query::Files { .. }
         | Query::SaveNow(_)
         | Query::Breakdown(_)
-        | Query::ChunkExtents(_)
+        | Query::ChunkExtents { .. }
         | Query::OwnerAccess(_)
         | Query::AwaitSilentWriters(_)
-        | Query::MountsAtRisk(_)
+        | Query::MountsAtRisk
         | Query::Xattrs { .. }
         | Query::Quota(_)
         | Query::SpaceIn(_) => Ok(()),
-        Query::Reclaim { open, rights, .. } => {
+        Query::Reclaim { open, delegations, .. } => {
             require(open.len() <= limits::RECLAIM_ITEMS_MAX)?;
-            self::delegations(rights)
+            self::delegations(delegations)
         }
         Query::TestLock { range, .. } | Query::LeaveLockQueue { range, .. } => {
             require(range.is_well_formed())
@@ -338,17 +331,17 @@ pub fn query(query: &Query) -> Result<(), Status> {
     }
 }
 
-fn delegations(rights: &[(InodeId, Delegation)]) -> Result<(), Status> {
+fn delegations(delegations: &[(InodeId, Delegation)]) -> Result<(), Status> {
     require(
-        rights.len() <= limits::RECLAIM_ITEMS_MAX
-            && rights.iter().all(|(_, rights)| rights.is_well_formed()),
+        delegations.len() <= limits::RECLAIM_ITEMS_MAX
+            && delegations.iter().all(|(_, delegation)| delegation.is_well_formed()),
     )
 }
 
 fn grants(grants: &[Grant]) -> Result<(), Status> {
     require(
         grants.len() <= limits::GRANTS_MAX
-            && grants.iter().all(|grant| grant.rights.is_well_formed()),
+            && grants.iter().all(|grant| grant.delegation.is_well_formed()),
     )
 }
 
@@ -370,22 +363,22 @@ fn response(response: &Response) -> Result<(), Status> {
             require(directories.len() <= CHANGED_DIRECTORIES_MAX)?;
             self::grants(grants)
         }
-        Response::Relinked(Needs((_, granted, relinks))) => {
+        Response::Relinked { grants: granted, relinks, .. } => {
             require(relinks.directories.len() <= CHANGED_DIRECTORIES_MAX)?;
             require(relinks.inodes.len() <= RELINKED_INODES_MAX)?;
             grants(granted)
         }
-        Response::Backlogged(Needs((_, granted, ..))) => grants(granted),
+        Response::Backlogged { grants: granted, .. } => grants(granted),
         Response::Renewed { time, .. } => timestamp(time),
-        Response::RenewedWith(Needs((lease, updates))) => {
+        Response::RenewedWith { lease, updates } => {
             timestamp(&lease.time)?;
             updates.batches.iter().flatten().try_for_each(|batch| timestamp(&batch.time))
         }
-        Response::Suspended(Needs(suspension)) => {
+        Response::Suspended(suspension) => {
             require(suspension.revoked.len() <= limits::SESSION_WRITERS_MAX)
         }
         Response::Bytes { range, total, proof }
-        | Response::Compressed(Needs(CompressedPart { range, total, proof })) => {
+        | Response::Compressed(CompressedPart { range, total, proof }) => {
             chunk_range(range)?;
             require(
                 *total as usize <= limits::CHUNK_BYTES_MAX
@@ -394,18 +387,20 @@ fn response(response: &Response) -> Result<(), Status> {
             )
         }
         Response::Identity { address, .. } => self::address(address),
-        Response::Crowded(Needs(nodes)) => require(nodes.len() <= limits::NODES_MAX),
-        Response::Counterclaim(Needs(claim)) => address(&claim.join_at),
-        Response::Sessions(Needs(sessions)) => require(sessions.len() <= limits::SESSIONS_MAX),
+        Response::Crowded(nodes) => require(nodes.len() <= limits::NODES_MAX),
+        Response::Counterclaim(claim) => address(&claim.join_at),
+        Response::Sessions(sessions) => require(sessions.len() <= limits::SESSIONS_MAX),
         Response::Fsck(checked) => self::fsck_reply(checked),
         Response::Surveyed { state: ClusterState::None { peers }, .. }
-        | Response::SurveyedSaver(Needs((_, ClusterState::None { peers }))) => {
+        | Response::SurveyedSaver { state: ClusterState::None { peers }, .. } => {
             require(peers.len() <= limits::NODES_MAX)?;
             peers.iter().try_for_each(self::address)
         }
-        Response::Surveyed { .. } | Response::SurveyedSaver(_) | Response::SaverOrder(_) => Ok(()),
+        Response::Surveyed { .. } | Response::SurveyedSaver { .. } | Response::SaverOrder(_) => {
+            Ok(())
+        }
         Response::Pong { stored, memory, resident, free_bytes, wall, .. } => {
-            timestamp(&wall.0)?;
+            timestamp(&wall)?;
             let sizes = [stored, memory, resident, free_bytes];
             require(sizes.iter().all(|&&bytes| bytes <= limits::NODE_MEMORY_MAX))
         }
@@ -428,10 +423,10 @@ fn check(check: &Check) -> Result<(), Status> {
         | Check::Missing { .. }
         | Check::Unreferenced { .. }
         | Check::Audit
-        | Check::RecordedOn(_) => Ok(()),
+        | Check::RecordedOn { .. } => Ok(()),
         Check::Stamps { inos } => require(inos.len() <= max),
         Check::Weak { hashes } | Check::Untouched { hashes, .. } => require(hashes.len() <= max),
-        Check::Names { after, wanted } | Check::VisibleNames(Needs((after, wanted))) => {
+        Check::Names { after, wanted } | Check::VisibleNames { after, wanted } => {
             require(wanted.len() <= max)?;
             after.iter().try_for_each(|(_, name)| self::name(name))
         }
@@ -481,13 +476,13 @@ fn notice(notice: &Notice) -> Result<(), Status> {
         | Notice::SpaceShort
         | Notice::Stop
         | Notice::LockFree { .. }
-        | Notice::Leader(_) => Ok(()),
+        | Notice::Leader { .. } => Ok(()),
     }
 }
 
 /// Checks only sizes. The Raft group validates the term and sender.
 fn raft(message: &RaftMessage) -> Result<(), Status> {
-    if let Relay::To(others) | Relay::Later(Needs(others)) = &message.relay.0 {
+    if let Relay::To(others) | Relay::Later(others) = &message.relay {
         require(others.len() <= limits::METADATA_NODES_MAX)?;
     }
     require(message.entries.iter().all(|entry| entry.data.len() <= limits::RECORD_BYTES_MAX))
@@ -506,21 +501,21 @@ fn query_reply(answer: &QueryReply) -> Result<(), Status> {
             extents.iter().try_for_each(extent)?;
             chunks.iter().try_for_each(chunk_location)
         }
-        QueryReply::ChunkExtents(Needs(page)) => {
+        QueryReply::ChunkExtents(page) => {
             require(page.extents.len() <= 2 * limits::SLOT_EXTENTS_MAX)?;
             page.extents.iter().try_for_each(extent)
         }
-        QueryReply::XattrSets(Needs(sets)) => require(sets.len() <= limits::LAYOUTS_ANSWER_MAX),
+        QueryReply::XattrSets(sets) => require(sets.len() <= limits::LAYOUTS_ANSWER_MAX),
         QueryReply::Layouts(files) => {
             require(files.len() <= limits::LAYOUTS_ANSWER_MAX)?;
             files.iter().try_for_each(file_layout)
         }
         // Rows are validated when they are decoded.
-        QueryReply::Files(Needs(page)) => require(
+        QueryReply::Files(page) => require(
             page.entries as usize <= limits::READDIR_ENTRIES_MAX
                 && page.nodes.len() <= limits::NODES_MAX,
         ),
-        QueryReply::File(Needs((_, layout))) => file_layout(layout),
+        QueryReply::File { layout, .. } => file_layout(layout),
         QueryReply::Xattr(value) => require(value.len() <= limits::XATTR_VALUE_BYTES_MAX),
         QueryReply::Xattrs(names) => require(names.len() <= limits::XATTR_LIST_BYTES_MAX),
         QueryReply::Lock(found) => require(found.is_none_or(|(range, ..)| range.is_well_formed())),
@@ -603,10 +598,10 @@ fn address(address: &Address) -> Result<(), Status> {
 
 fn report(report: &StatusReport) -> Result<(), Status> {
     require(report.members.len() <= limits::NODES_MAX)?;
-    require(report.findings.0.slow_nodes.len() <= limits::NODES_MAX)?;
-    require(report.findings.0.departed.0.len() <= limits::NODES_MAX)?;
-    require(report.findings.0.contended.0.len() <= limits::BUSY_DIRECTORIES_MAX)?;
-    report.findings.0.conflicting_cluster.0.iter().try_for_each(|(_, at)| address(at))?;
+    require(report.findings.slow_nodes.len() <= limits::NODES_MAX)?;
+    require(report.findings.departed.len() <= limits::NODES_MAX)?;
+    require(report.findings.contended.len() <= limits::BUSY_DIRECTORIES_MAX)?;
+    report.findings.conflicting_cluster.iter().try_for_each(|(_, at)| address(at))?;
     let recovery = &report.recovery;
     require(
         recovery.voter_sets.len() <= 2
@@ -688,7 +683,7 @@ mod tests {
                 chunks: Vec::new(),
                 kill_privileges: false,
                 written_at: None,
-                returns_right: false,
+                returns_delegation: false,
             }])
         };
         assert_eq!(op(&commit(limits::SLOT_BYTES)), Ok(()));

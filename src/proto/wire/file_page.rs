@@ -12,7 +12,6 @@ use super::codec;
 use super::internal::CACHED_ACL_BYTES_MAX;
 pub use super::internal::FilePage;
 use super::namespace::{ChunkLocation, Extent, FileLayout, LayoutVersion, Source};
-use crate::level::Since;
 use crate::limits;
 use crate::types::{
     Attributes, ChunkHash, Cookie, FileKind, InodeId, Name, NodeId, Replicas, SessionId, Timestamp,
@@ -104,7 +103,7 @@ impl PageBuilder {
         self.push(row);
         let acl = acl.filter(|acl| acl.len() <= CACHED_ACL_BYTES_MAX && self.rows.len() > offset);
         let (Some(acl), Ok(offset)) = (acl, u16::try_from(offset)) else { return };
-        let acls = &mut self.page.acls.0;
+        let acls = &mut self.page.acls;
         match acls.iter_mut().find(|(known, _)| known[..] == *acl) {
             Some((_, rows)) => rows.push(offset),
             None => {
@@ -143,8 +142,8 @@ impl PageBuilder {
 impl FilePage {
     /// Memory use.
     pub fn bytes(&self) -> usize {
-        let acls = self.acls.0.iter().map(|(acl, rows)| acl.len() + size_of_val(&rows[..]));
-        let acl_bytes = size_of_val(&self.acls.0[..]) + acls.sum::<usize>();
+        let acls = self.acls.iter().map(|(acl, rows)| acl.len() + size_of_val(&rows[..]));
+        let acl_bytes = size_of_val(&self.acls[..]) + acls.sum::<usize>();
         size_of::<FilePage>() + size_of_val(&self.nodes[..]) + self.rows.len() + acl_bytes
     }
 
@@ -223,7 +222,7 @@ fn numbers_of(file: &Attributes, layout: u64) -> Numbers {
         file.version,
         file.data_version,
         file.parent.0,
-        u16::from_le_bytes([file.xattrs.0, file.replicas.0.0]).into(),
+        u16::from_le_bytes([file.xattrs.0, file.replicas.0]).into(),
         layout,
     ]
 }
@@ -265,7 +264,7 @@ fn attributes_of(numbers: Numbers) -> (Attributes, u64) {
         data_version,
         parent: InodeId(parent),
         xattrs: XattrFlags(xattrs),
-        replicas: Since(Replicas(replicas)),
+        replicas: Replicas(replicas),
     };
     (attributes, layout)
 }

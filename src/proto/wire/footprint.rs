@@ -4,7 +4,6 @@
 
 use std::borrow::Cow;
 
-use crate::level::Needs;
 use crate::posix::xattr::ACCESS_ACL;
 use crate::types::{InodeId, Name};
 
@@ -83,7 +82,7 @@ impl Op {
             Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name, .. } => {
                 (name.as_bytes() == ACCESS_ACL).then_some(*ino)
             }
-            Op::OpenSnapshots(Needs(ino)) => Some(*ino),
+            Op::OpenSnapshots(ino) => Some(*ino),
             _ => None,
         }
     }
@@ -101,24 +100,22 @@ impl Op {
         let empty = Footprint::default();
         match self {
             Op::Create { parent, name, .. } => added(parent, name),
-            Op::StageFile(Needs(new)) => added(&new.parent, &new.name),
-            Op::Publish(Needs(file)) => {
+            Op::StageFile(new) => added(&new.parent, &new.name),
+            Op::Publish(file) => {
                 let mode = if file.replaces { RenameMode::Replace } else { RenameMode::NoReplace };
                 let target = one(&file.parent, Cow::Borrowed(&file.name), NameUse::RenamedTo(mode));
                 Footprint { changed: Some(file.ino), ..target }
             }
-            Op::StageTree(_) => empty,
+            Op::StageTree => empty,
             Op::Link { ino, parent, name } => {
                 Footprint { changed: Some(*ino), ..added(parent, name) }
             }
-            Op::Fork(Needs(Fork { parent, name, .. })) => {
+            Op::Fork(Fork { parent, name, .. }) => {
                 Footprint { has_tree: true, ..added(parent, name) }
             }
-            Op::OpenSnapshots(Needs(parent)) => {
-                one(parent, Cow::Owned(Name::snapshots()), NameUse::Added)
-            }
+            Op::OpenSnapshots(parent) => one(parent, Cow::Owned(Name::snapshots()), NameUse::Added),
             Op::Unlink { parent, name } | Op::Rmdir { parent, name } => removed(parent, name),
-            Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
+            Op::RemoveTree(RemoveTree { parent, name, .. }) => {
                 Footprint { has_tree: true, ..removed(parent, name) }
             }
             Op::Rename { from_parent, from_name, to_parent, to_name, mode } => {
@@ -130,22 +127,22 @@ impl Op {
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }
             | Op::Write { ino, .. }
-            | Op::WriteIf(Needs(WriteIf { ino, .. }))
+            | Op::WriteIf(WriteIf { ino, .. })
             | Op::Compact { ino, .. }
             | Op::Allocate { ino, .. }
             | Op::ReturnWrite { ino } => Footprint { changed: Some(*ino), ..empty },
             Op::Copy { from, to, .. } => {
                 Footprint { changed: Some(*to), read: Some(*from), ..empty }
             }
-            Op::SetQuota(Needs(SetQuota { ino, .. })) => {
+            Op::SetQuota(SetQuota { ino, .. }) => {
                 Footprint { changed: Some(*ino), has_tree: true, ..empty }
             }
             Op::Measure(_) => Footprint { has_tree: true, ..empty },
             Op::SetLock { ino, .. } => Footprint { read: Some(*ino), ..empty },
             Op::AcquireWrite { ino } => Footprint { acquired: std::slice::from_ref(ino), ..empty },
-            Op::AcquireWrites(Needs(inos)) => Footprint { acquired: inos, ..empty },
+            Op::AcquireWrites(inos) => Footprint { acquired: inos, ..empty },
             // Nothing that a session has cached becomes invalid.
-            Op::CompactFiles(_) | Op::BeginSave(_) | Op::MarkRead(_) => empty,
+            Op::CompactFiles(_) | Op::BeginSave | Op::MarkRead(_) => empty,
             Op::ClaimStores(_) | Op::ReleaseStores(_) => empty,
             // Clients and the leader work with the unwrapped operation.
             Op::Pipelined(_) => empty,
@@ -154,7 +151,7 @@ impl Op {
             // inodes cached.
             Op::Commit(_)
             | Op::Batch(_)
-            | Op::XattrBatch(_)
+            | Op::XattrBatch { .. }
             | Op::SetReservation { .. }
             | Op::AdjustCredit(_) => empty,
         }

@@ -7,7 +7,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::{Needs, Since};
 use crate::types::{ChunkHash, InodeId, Name, NodeId, SessionId, UploadId};
 
 /// An upload of a chunk. Also identifies the resulting replica on a node.
@@ -70,10 +69,10 @@ pub enum Check {
 
     /// Lists the chunks recorded on a node, after the given hash. Data nodes send this to the
     /// leader, which returns them as [`Checked::Missing`].
-    RecordedOn(Needs<16, (NodeId, Option<ChunkHash>)>),
+    RecordedOn { node: NodeId, after: Option<ChunkHash> },
     /// Like `Names`, with the same arguments and reply, but includes the directory entries that
     /// forks and snapshots share. Such an entry points to the shared, immutable inode.
-    VisibleNames(Needs<24, (Option<EntryKey>, Vec<InodeId>)>),
+    VisibleNames { after: Option<EntryKey>, wanted: Vec<InodeId> },
 }
 
 /// The reply to the [`Check`] variant of the same name.
@@ -173,8 +172,8 @@ pub struct InodeCounts {
     /// record.
     pub stamp: Option<u64>,
     /// Usage charged to the directory's quota.
-    pub quota_names: Since<16, i64>,
-    pub quota_blocks: Since<16, i64>,
+    pub quota_names: i64,
+    pub quota_blocks: i64,
 }
 
 /// A directory entry.
@@ -262,9 +261,9 @@ impl Check {
             | Check::Weak { .. }
             | Check::Unreadable { .. }
             | Check::Names { .. }
-            | Check::VisibleNames(_)
+            | Check::VisibleNames { .. }
             | Check::Recorded { .. }
-            | Check::RecordedOn(_) => true,
+            | Check::RecordedOn { .. } => true,
             Check::Missing { .. }
             | Check::ReportMissing { .. }
             | Check::Unreferenced { .. }

@@ -86,12 +86,12 @@ impl Hello {
     }
 
     /// Fills in a dialer's protocol level from its frame's request ID.
-    pub fn of_dialler(self, request: u64) -> Hello {
+    pub fn of_dialer(self, request: u64) -> Hello {
         Hello { level: Level::from_greeting(request.into()), ..self }
     }
 
     /// Fills in an acceptor's protocol level from its token.
-    pub fn of_accepter(self) -> Hello {
+    pub fn of_acceptor(self) -> Hello {
         Hello { level: Level::from_greeting(self.token.0), ..self }
     }
 }
@@ -116,7 +116,7 @@ pub fn link_level(local: &Hello, peer: &Hello) -> Level {
 }
 
 /// Validates the dialer's Hello on the accepting side.
-pub fn check_dialler(identity: &Hello, dialer: &Hello) -> Result<(), Status> {
+pub fn check_dialer(identity: &Hello, dialer: &Hello) -> Result<(), Status> {
     if dialer.sender == 0 {
         return Err(Status::Malformed);
     }
@@ -130,7 +130,7 @@ pub fn check_dialler(identity: &Hello, dialer: &Hello) -> Result<(), Status> {
 }
 
 /// Validates the acceptor's Hello on the dialing side.
-pub fn check_accepter(local: &Hello, acceptor: &Hello) -> Result<(), Mismatch> {
+pub fn check_acceptor(local: &Hello, acceptor: &Hello) -> Result<(), Mismatch> {
     let refuse = |reason| Err(Mismatch { reason, wrong_node: None });
     if acceptor.sender == 0
         || acceptor.kind != ProcessKind::Node
@@ -181,10 +181,10 @@ mod tests {
             [Level::FIRST, Level::new(14)].map(|level| Hello { level, ..hello(7, 1, None) });
         let negotiate = |dialer: &Hello, acceptor: &Hello| {
             let without_level = |hello: Hello| Hello { level: Level::default(), ..hello };
-            let received = without_level(*dialer).of_dialler(dialer.level.to_greeting().into());
+            let received = without_level(*dialer).of_dialer(dialer.level.to_greeting().into());
             let answer = answer(acceptor, received.lane);
             let level = link_level(&answer, &received);
-            assert_eq!(link_level(dialer, &without_level(answer).of_accepter()), level);
+            assert_eq!(link_level(dialer, &without_level(answer).of_acceptor()), level);
             level
         };
         assert_eq!(negotiate(&new, &new), new.level);
@@ -216,14 +216,14 @@ mod tests {
             (hello(7, 2, Some(3)), Err(Status::WrongNode)),
             (hello(8, 2, Some(3)), Err(Status::WrongNode)),
         ] {
-            assert_eq!(check_dialler(&node, &dialer), verdict);
-            let seen = check_accepter(&dialer, &answer(&node, dialer.lane));
+            assert_eq!(check_dialer(&node, &dialer), verdict);
+            let seen = check_acceptor(&dialer, &answer(&node, dialer.lane));
             assert_eq!(seen.map_err(|mismatch| mismatch.reason), verdict);
         }
         assert_eq!(
-            check_accepter(&hello(7, 2, Some(3)), &node).unwrap_err().wrong_node,
+            check_acceptor(&hello(7, 2, Some(3)), &node).unwrap_err().wrong_node,
             Some(NodeId(1))
         );
-        assert_eq!(check_dialler(&node, &hello(7, 0, None)), Err(Status::Malformed));
+        assert_eq!(check_dialer(&node, &hello(7, 0, None)), Err(Status::Malformed));
     }
 }

@@ -20,7 +20,7 @@ pub mod store_claims;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::level::{Level, Needs, Since};
+use crate::level::Level;
 use crate::types::{
     Address, ByteRange, ChunkHash, ClusterId, Cookie, Delegation, Epoch, InodeId, NodeId, UploadId,
 };
@@ -74,7 +74,7 @@ pub enum Freshness {
     Released,
     /// For a lookup: all of them. It also waits for a silent session that holds the directory, so
     /// only the attributes can be outdated.
-    Entry(Needs<29, ()>),
+    Entry,
 }
 
 /// Clients cache ACLs of up to this size, which is 63 entries.
@@ -182,11 +182,11 @@ pub struct FilePage {
     pub(super) nodes: Vec<NodeId>,
     pub(super) rows: Bytes,
     /// Each distinct access ACL, with the ascending offsets of the rows that have it.
-    pub(super) acls: Since<26, Vec<(Bytes, Vec<u16>)>>,
+    pub(super) acls: Vec<(Bytes, Vec<u16>)>,
 }
 
 /// The access ACL of the row at this offset, if the page has it.
 pub fn acl_of_row(page: &FilePage, offset: u16) -> Option<&Bytes> {
-    let mut acls = page.acls.0.iter();
+    let mut acls = page.acls.iter();
     acls.find(|(_, rows)| rows.binary_search(&offset).is_ok()).map(|(acl, _)| acl)
 }

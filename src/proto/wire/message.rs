@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::map::{ClusterMap, Member};
 use crate::cluster::replicas::Replicas;
-use crate::level::{Level, Needs, Since};
+use crate::level::Level;
 use crate::posix::locks::LockKind;
 use crate::status::Status;
 use crate::time::Time;
@@ -128,7 +128,7 @@ pub enum Request {
     /// Voluntarily returns `READ` and `NAMES` delegations (`WRITE` uses `Op::ReturnWrite`). Until
     /// the reply arrives, the client ignores new grants on these inodes, since they may have
     /// crossed with this request.
-    ReturnRights { rights: Vec<(InodeId, Delegation)> },
+    ReturnDelegations { delegations: Vec<(InodeId, Delegation)> },
     /// Stops the whole cluster.
     Shutdown,
     /// Moves a node's data to the other nodes and then removes it. Fails with `NoSpace` if the data
@@ -162,8 +162,8 @@ pub enum Request {
         epoch: Epoch,
         sent: Time,
         low_on_space: Vec<(NodeId, u64)>,
-        tree: Since<13, MetadataDirective>,
-        standing: Since<16, MembershipInfo>,
+        directive: MetadataDirective,
+        membership: MembershipInfo,
     },
     /// Leader to storage node: deletes these uploads. Idempotent.
     DeleteUploads { items: Vec<(ChunkHash, UploadId)> },
@@ -201,108 +201,84 @@ pub enum Request {
     // --- control lane: leader to data nodes
     /// Lists replicas that the receiver should hold according to the log. The receiver reports any
     /// that it lacks.
-    Keep(Needs<16, Vec<HeldReplica>>),
+    Keep(Vec<HeldReplica>),
     /// Tells the receiver to fetch and announce these replicas. It may already have them.
-    Copy(Needs<16, Vec<ReplicationOrder>>),
+    Copy(Vec<ReplicationOrder>),
 
     // --- detection of slow nodes
     /// Node to node, on the bulk lane: echoes the payload.
-    Probe(Needs<23, ()>),
+    Probe,
     /// Reports a slow node. From a client, this is a suspicion that the receiver should check by
     /// probing the node. From a node to the leader, it means that probes have confirmed the
     /// problem.
-    SlowNode(Needs<23, NodeId>),
+    SlowNode(NodeId),
 
     // --- clusters that expect members at the same address
     /// Node to a node outside its cluster: the sender's cluster expects a member at this address.
-    #[doc(hidden)]
-    Claim(Needs<25, AddressClaim>),
+    Claim(AddressClaim),
     /// Member to leader, and leader to members: relays the claim of another cluster.
-    #[doc(hidden)]
-    Rival(Needs<25, AddressClaim>),
+    Rival(AddressClaim),
 
     // --- clients to the leader
     /// Confirms that the client has dropped the delegations listed in the [`Suspension`] with this
     /// index. Fails with `Conflict` if more have been revoked since. Idempotent.
-    #[doc(hidden)]
-    Resume(Needs<25, u64>),
+    Resume(u64),
 
     // --- compressed chunks
     /// Like `Put`, with a compressed payload.
-    #[doc(hidden)]
-    PutCompressed(Needs<25, CompressedUpload>),
+    PutCompressed(CompressedUpload),
     /// Like `Copied`, if a replica is compressed. Recorded holders also send this, to report the
     /// size of their replica.
-    #[doc(hidden)]
-    Stored(Needs<25, Vec<SizedReplica>>),
+    Stored(Vec<SizedReplica>),
     /// Leader to data node: these replicas replace compressed data, so compress them too.
-    #[doc(hidden)]
-    Compress(Needs<25, Vec<HeldReplica>>),
+    Compress(Vec<HeldReplica>),
     /// Metadata node to leader: record this as the sender's memory pressure.
-    #[doc(hidden)]
-    Pressure(Needs<26, MemoryPressure>),
+    Pressure(MemoryPressure),
     /// Like `Claim`, for the address of a retired member, which another cluster may have reused.
     /// It applies only if the receiver lists no addresses other than these.
-    #[doc(hidden)]
-    ClaimFormer(Needs<26, (AddressClaim, Vec<Address>)>),
+    ClaimFormer { claim: AddressClaim, addresses: Vec<Address> },
 
     // --- automatic saves
     /// Saver to leader: reports its state, and asks for an order.
-    #[doc(hidden)]
-    Saver(Needs<26, Box<SaverReport>>),
+    Saver(Box<SaverReport>),
     /// Like `OpenSession` without caching, even if the cluster has not been restored yet.
-    #[doc(hidden)]
-    OpenEarlySession(Needs<26, ()>),
+    OpenEarlySession,
     /// Like `Shutdown`, without a final save. If that save fails, `Shutdown` fails with `Unsaved`.
-    #[doc(hidden)]
-    ShutdownUnsaved(Needs<26, ()>),
+    ShutdownUnsaved,
 
     // --- clients to the leader
     /// Describes the sender for `Sessions`. Clients repeat this in each term.
-    #[doc(hidden)]
-    Describe(Needs<26, Box<ClientDescription>>),
+    Describe(Box<ClientDescription>),
     /// Lists the other sessions, or only those that may have locks on the given inode. From level
     /// 27 on, that includes all unresponsive sessions with write delegations.
-    #[doc(hidden)]
-    Sessions(Needs<26, Option<InodeId>>),
+    Sessions(Option<InodeId>),
     /// Like `Query`, but revokes nothing. What an unresponsive session has buffered is left out.
-    #[doc(hidden)]
-    Inspect(Needs<27, (Query, Freshness)>),
+    Inspect { query: Query, freshness: Freshness },
     /// Sets for how many milliseconds the sender may be silent before it loses locks or write
     /// delegations. Idempotent.
-    #[doc(hidden)]
-    SetRevokeDelay(Needs<27, u32>),
+    SetRevokeDelay(u32),
     /// Like `OpenSession` without caching, but leaves room for mounts and commands. If the argument
     /// is true, `SetReconnecting` will follow.
-    #[doc(hidden)]
-    OpenLibrarySession(Needs<27, bool>),
+    OpenLibrarySession(bool),
     /// Declares that the sender replaces a lost session, which may therefore be evicted early.
-    #[doc(hidden)]
-    SetReconnecting(Needs<27, ()>),
+    SetReconnecting,
     /// Like `Renew`, from a client that has received updates of access times.
-    #[doc(hidden)]
-    RenewAfter(Needs<27, RenewAfter>),
+    RenewAfter(RenewAfter),
     /// Reports that an application's write has failed with `NoSpace`. If storage nodes refused its
     /// chunks, the leader has not seen it.
-    #[doc(hidden)]
-    WriteRefused(Needs<27, ()>),
+    WriteRefused,
     /// Asks which of these nodes are too full to keep replicas for writers on their machine.
-    #[doc(hidden)]
-    Crowded(Needs<27, Vec<NodeId>>),
+    Crowded(Vec<NodeId>),
     /// Node to a node that pulls chunks from it: the sender also serves clients.
-    #[doc(hidden)]
-    PaceRebalancing(Needs<27, ()>),
+    PaceRebalancing,
     /// Client to node: like `Put` or `PutCompressed`, for a commit that the leader has found to
     /// lack nothing but receipts. A full node keeps some memory for these.
-    #[doc(hidden)]
-    PutGranted(Needs<27, CompressedUpload>),
+    PutGranted(CompressedUpload),
     /// Reports that the sender has come closer to completing these recalls of a term.
-    #[doc(hidden)]
-    RecallProgress(Needs<28, (Term, Vec<u64>)>),
+    RecallProgress { term: Term, numbers: Vec<u64> },
     /// Ends the session with this client ID, as in `SessionReport`. The reply is `Busy` until its
     /// lease has run out and it has ended.
-    #[doc(hidden)]
-    Evict(Needs<29, u32>),
+    Evict(u32),
 }
 
 /// An instruction to a data node to create a replica.
@@ -361,7 +337,7 @@ impl Request {
             | Request::PutCompressed(_)
             | Request::PutGranted(_)
             | Request::Get { .. }
-            | Request::Probe(_)
+            | Request::Probe
             | Request::Suspect { .. } => Lane::Bulk,
             _ => Lane::Control,
         }
@@ -400,7 +376,7 @@ pub enum Response {
         era: u64,
         /// Maximum number of inodes on which the session may keep `READ` or `NAMES`. It must return
         /// the excess.
-        rights_max: u32,
+        delegations_max: u32,
     },
     /// The reply to `Request::Namespace`. `directories` has the new attributes of the affected
     /// parent directories, if the client may cache them. The kernel requests these after every
@@ -450,11 +426,11 @@ pub enum Response {
         /// Free bytes, which must cover both chunk data and the overhead of storing it.
         free_bytes: u64,
         scrubbed: ScrubStats,
-        tree: Since<13, MetadataReport>,
+        metadata: MetadataReport,
         /// The node's wall-clock time.
-        wall: Since<15, Timestamp>,
+        wall: Timestamp,
         /// The node has discarded its log and needs a new ID to rejoin the Raft group.
-        has_left_group: Since<16, bool>,
+        has_left_group: bool,
     },
     /// The leader has logged the announced replicas at or before `index`.
     Copied {
@@ -464,7 +440,7 @@ pub enum Response {
     /// applied index.
     Audited {
         verdicts: Vec<Verdict>,
-        index: Since<16, u64>,
+        index: u64,
     },
     /// The reply to `Survey`. `cluster` is 0 if the node belongs to none.
     Surveyed {
@@ -475,34 +451,39 @@ pub enum Response {
     Activity(Box<NodeActivity>),
     ClusterActivity(Box<ClusterActivity>),
     /// The reply to `Claim` from a member of another cluster.
-    #[doc(hidden)]
-    Counterclaim(Needs<25, AddressClaim>),
+    Counterclaim(AddressClaim),
     /// The reply to `Renew` for a suspended session. It does not extend the lease.
-    #[doc(hidden)]
-    Suspended(Needs<25, Suspension>),
+    Suspended(Suspension),
     /// The reply to `Get` for a compressed chunk, if the connection's level allows it.
-    #[doc(hidden)]
-    Compressed(Needs<25, CompressedPart>),
+    Compressed(CompressedPart),
     /// Like `Surveyed`, from a node with `--saves`.
-    #[doc(hidden)]
-    SurveyedSaver(Needs<26, (ClusterId, ClusterState)>),
+    SurveyedSaver {
+        cluster: ClusterId,
+        state: ClusterState,
+    },
     /// The reply to `Saver`.
-    #[doc(hidden)]
-    SaverOrder(Needs<26, Option<Order>>),
-    #[doc(hidden)]
-    Sessions(Needs<26, Vec<SessionReport>>),
+    SaverOrder(Option<Order>),
+    Sessions(Vec<SessionReport>),
     /// Replaces `Renewed` for a caching session, if access times have changed.
-    #[doc(hidden)]
-    RenewedWith(Needs<27, (RenewedLease, AccessUpdates)>),
-    #[doc(hidden)]
-    Crowded(Needs<27, Vec<NodeId>>),
+    RenewedWith {
+        lease: RenewedLease,
+        updates: AccessUpdates,
+    },
+    Crowded(Vec<NodeId>),
     /// Replaces `OpReply` if the client should send less inline data. Such operations list no
     /// directories.
-    #[doc(hidden)]
-    Backlogged(Needs<28, (OpReply, Vec<Grant>, Term, Epoch)>),
+    Backlogged {
+        replied: OpReply,
+        grants: Vec<Grant>,
+        term: Term,
+        epoch: Epoch,
+    },
     /// Replaces `OpReply` for a rename or removal, if the leader knows which inodes it has changed.
-    #[doc(hidden)]
-    Relinked(Needs<30, (OpReply, Vec<Grant>, Relinks)>),
+    Relinked {
+        replied: OpReply,
+        grants: Vec<Grant>,
+        relinks: Relinks,
+    },
 }
 
 /// The state of a member's namespace replica, as reported to the leader.
@@ -540,7 +521,7 @@ pub struct MetadataDirective {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipInfo {
     /// Whether the member should be a metadata node or a data node.
-    pub keeps: NodeRole,
+    pub role: NodeRole,
     /// The leader's applied index at the time.
     pub index: u64,
     /// Number of replicas that the log records on the member.
@@ -552,16 +533,16 @@ pub struct MembershipInfo {
     pub is_whole: bool,
 }
 
-/// Whether a member is a metadata node (`Tree`) or a data node (`Nothing`).
+/// Whether a member is a metadata node or a data node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeRole {
     /// The leader has not decided yet, and the member keeps its current role.
     #[default]
     Undecided,
     /// The member replicates the log and the namespace.
-    Tree,
+    Metadata,
     /// The member stores only chunks.
-    Nothing,
+    Data,
 }
 
 /// A node's progress in cluster formation.
@@ -586,7 +567,7 @@ pub enum ClusterState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     pub ino: InodeId,
-    pub rights: Delegation,
+    pub delegation: Delegation,
 }
 
 /// A delegation recall: cached state that a session must give up before another session's request
@@ -613,7 +594,7 @@ pub enum Verdict {
     Garbage,
     /// The chunk is referenced and belongs on this node, which is not recorded as a holder. The
     /// node announces its replica under this upload ID. Only data nodes get this verdict.
-    Wanted(Needs<16, UploadId>),
+    Wanted(UploadId),
 }
 
 /// A message that gets no response.
@@ -636,7 +617,7 @@ pub enum Notice {
         sequence: u32,
         last: bool,
         /// The level at which the snapshot is encoded.
-        level: Since<13, Level>,
+        level: Level,
     },
     /// Acknowledges all snapshot slices below `next`, for flow control.
     SnapshotProgress { id: u64, next: u32 },
@@ -648,7 +629,7 @@ pub enum Notice {
     /// waiting `LockOwner`. This may be lost, so clients also poll.
     LockFree { ino: InodeId, kind: LockKind, key: u64 },
     /// Any node to its clients: announces the leader of a term. May be lost or delayed.
-    Leader(Needs<19, (NodeId, Term)>),
+    Leader { leader: NodeId, term: Term },
 }
 
 /// Kinds of Raft messages. Snapshots travel as [`Notice::Snapshot`].
@@ -697,8 +678,8 @@ pub struct RaftMessage {
     /// The newest `sent` that a follower has received from the leader; 0 if none.
     pub echo: Time,
     /// In a vote response, a lower bound on the time since the voter last heard from a leader.
-    pub silent_ms: Since<15, u64>,
-    pub relay: Since<20, Relay>,
+    pub silent_ms: u64,
+    pub relay: Relay,
 }
 
 /// Routing for log entries that a follower forwards on the leader's behalf.
@@ -712,10 +693,10 @@ pub enum Relay {
     /// Forwarded from the leader of the message's term.
     Passed,
     /// Like `To`, but the receiver delays the message briefly to batch it with later ones.
-    Later(Needs<21, Vec<NodeId>>),
+    Later(Vec<NodeId>),
     /// A forwarded batch of `Later` messages from the leader of this term. Nothing is waiting for
     /// the response.
-    Gathered(Needs<21, ()>),
+    Gathered,
 }
 
 /// Scrubber counters since the node started.
@@ -749,11 +730,11 @@ pub struct MemberReport {
     /// lags far behind.
     pub silent_ms: Option<u64>,
     /// The last reported state of the member's namespace replica. Set only in the leader's report.
-    pub tree: Since<13, MetadataReport>,
+    pub metadata: MetadataReport,
     /// Whether the member is a data node.
-    pub is_store: Since<16, bool>,
+    pub is_data_node: bool,
     /// Recorded chunks that belong to single-replica directories.
-    pub unreplicated_chunks: Since<16, u64>,
+    pub unreplicated_chunks: u64,
 }
 
 /// The reply to `Request::Status`, shown by `dfs status`.
@@ -787,8 +768,8 @@ pub struct StatusReport {
     pub voters: usize,
     pub repair: RepairReport,
     pub recovery: RecoveryState,
-    pub trees: Since<13, ClusterMetadataReport>,
-    pub findings: Since<23, Findings>,
+    pub metadata: ClusterMetadataReport,
+    pub findings: Findings,
 }
 
 /// Problems found by background monitoring. Nodes other than the leader fill in only the chunk
@@ -812,37 +793,29 @@ pub struct Findings {
     /// Total number of quarantined tasks.
     pub quarantined_count: u64,
     /// The limit on `StatusReport::namespace_bytes`, or 0 if the node is too old to report it.
-    pub namespace_bytes_max: Since<24, u64>,
+    pub namespace_bytes_max: u64,
     /// Another cluster that claims some of this cluster's addresses, and one of its members.
-    pub conflicting_cluster: Since<25, Option<(ClusterId, Address)>>,
+    pub conflicting_cluster: Option<(ClusterId, Address)>,
     /// By how many bytes compression reduces `Space::used`.
-    pub compression_saving: Since<25, u64>,
+    pub compression_saving: u64,
     /// The dead members that were draining, and so have stopped or will stop by themselves.
-    #[doc(hidden)]
-    pub departed: Since<26, Vec<NodeId>>,
+    pub departed: Vec<NodeId>,
     /// The state of automatic saves, if the cluster has a saver. Data nodes do not know.
-    #[doc(hidden)]
-    pub saves: Since<26, Option<Box<SavesReport>>>,
+    pub saves: Option<Box<SavesReport>>,
     /// The number of mounts below level 25, which can overwrite data. Only the leader knows it.
-    #[doc(hidden)]
-    pub old_mounts: Since<26, u64>,
+    pub old_mounts: u64,
     /// The files and directories with the most conflicts between sessions, highest first. Only the
     /// leader knows them.
-    #[doc(hidden)]
-    pub contended: Since<26, Vec<DirectoryActivity>>,
+    pub contended: Vec<DirectoryActivity>,
     /// Whether a write has just failed for lack of space, and none has been freed since. Only the
     /// leader knows it.
-    #[doc(hidden)]
-    pub refuses_writes: Since<27, bool>,
+    pub refuses_writes: bool,
     /// The leader's last breakdown of the used space, which is old unless someone is watching.
-    #[doc(hidden)]
-    pub breakdown: Since<27, Option<Breakdown>>,
+    pub breakdown: Option<Breakdown>,
     /// The first few silent clients that others are waiting for. Only the leader knows them.
-    #[doc(hidden)]
-    pub awaited: Since<29, Vec<AwaitedClient>>,
+    pub awaited: Vec<AwaitedClient>,
     /// The last node that the leader has refused because of its release, until it has joined.
-    #[doc(hidden)]
-    pub too_old: Since<29, Option<Address>>,
+    pub too_old: Option<Address>,
 }
 
 /// The cluster-wide state of namespace replication.
@@ -855,7 +828,7 @@ pub struct ClusterMetadataReport {
     /// The voters' namespaces have diverged, and no quorum agrees.
     pub differ: bool,
     /// Whether the reporting node is a data node.
-    pub is_store: Since<16, bool>,
+    pub is_data_node: bool,
 }
 
 /// The cluster's status together with each node's activity.

@@ -14,7 +14,6 @@ use super::internal::library::{Publish, StageFile};
 use super::internal::{FilePage, XattrSet};
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
-use crate::level::{Needs, Since};
 use crate::posix::locks::{LockKind, LockMode, LockRange};
 use crate::posix::xattr::{XattrCondition, XattrName};
 use crate::status::Status;
@@ -163,7 +162,7 @@ pub enum Op {
         name: XattrName,
         required_owner: Option<u32>,
     },
-    /// Acquires a write delegation, unless another session holds it (`OpReply::WriteRight`).
+    /// Acquires a write delegation, unless another session holds it (`OpReply::WriteDelegation`).
     AcquireWrite {
         ino: InodeId,
     },
@@ -177,7 +176,7 @@ pub enum Op {
     /// numbers.
     SetReservation {
         bytes: u64,
-        numbers: Since<14, u32>,
+        numbers: u32,
     },
     /// Sets, converts or releases a file lock. On a conflict, the reply is `Refused`
     /// ([`OpReply::Lock`]). A blocking request is refused without a log entry, and the leader sends
@@ -213,62 +212,53 @@ pub enum Op {
     /// Acquires write delegations in bulk ([`OpReply::Committed`]). Before proposing the operation,
     /// the leader excludes inodes in use by other sessions by replacing their numbers with 0. Fails
     /// with `Conflict` if no inode remains.
-    AcquireWrites(Needs<15, Vec<InodeId>>),
+    AcquireWrites(Vec<InodeId>),
     /// Forks a directory ([`OpReply::Entry`]).
-    Fork(Needs<16, Fork>),
+    Fork(Fork),
     /// Removes a subtree ([`OpReply::Done`]).
-    RemoveTree(Needs<16, RemoveTree>),
+    RemoveTree(RemoveTree),
     /// Computes the usage of a subtree ([`OpReply::Totals`]).
-    Measure(Needs<16, InodeId>),
+    Measure(InodeId),
     /// Returns the directory's `.snap` subdirectory, creating it if needed ([`OpReply::Entry`]). A
     /// fork created there is a snapshot, and is read-only until it is moved elsewhere. Listings and
     /// forks omit `.snap`. Fails with `Exists` if an ordinary entry has that name.
-    OpenSnapshots(Needs<16, InodeId>),
+    OpenSnapshots(InodeId),
     /// Sets or removes the quota of a directory ([`OpReply::Done`]).
-    SetQuota(Needs<16, SetQuota>),
+    SetQuota(SetQuota),
     /// Returns and requests quota credit ([`OpReply::Credit`]).
-    AdjustCredit(Needs<24, AdjustCredit>),
+    AdjustCredit(AdjustCredit),
     /// Like `Compact`, for small files. Each succeeds or fails independently
     /// ([`OpReply::Committed`], without attributes).
-    #[doc(hidden)]
-    CompactFiles(Needs<26, Vec<CompactedFile>>),
+    CompactFiles(Vec<CompactedFile>),
     /// Like `Write`, but fails with `Conflict` unless the condition holds.
-    #[doc(hidden)]
-    WriteIf(Needs<27, WriteIf>),
+    WriteIf(WriteIf),
     /// Marks the session as a save, which gives way to writers. Returns its *pin file*, an open,
     /// unlinked file in which it can hold references to chunks ([`OpReply::Entry`]).
-    #[doc(hidden)]
-    BeginSave(Needs<27, ()>),
+    BeginSave,
     /// Updates the access times of files that were read. Each comes with the access time that the
     /// reader saw ([`OpReply::Done`]).
-    #[doc(hidden)]
-    MarkRead(Needs<27, Vec<(InodeId, Timestamp)>>),
+    MarkRead(Vec<(InodeId, Timestamp)>),
     /// Creates and opens a file without a name, for an atomic write ([`OpReply::Entry`]).
-    #[doc(hidden)]
-    StageFile(Needs<28, StageFile>),
+    StageFile(StageFile),
     /// Gives such a file its name ([`OpReply::Done`]). It stays open.
-    #[doc(hidden)]
-    Publish(Needs<28, Publish>),
+    Publish(Publish),
     /// Creates and opens a directory without a name ([`OpReply::Entry`]). Entries are built in its
     /// only subdirectory, and published by renaming them.
-    #[doc(hidden)]
-    StageTree(Needs<28, ()>),
+    StageTree,
     /// Like `Batch`, with the extended attribute that each entry changes, if any.
-    #[doc(hidden)]
-    XattrBatch(Needs<28, (Batch, Vec<Option<XattrChange>>)>),
+    XattrBatch {
+        batch: Batch,
+        xattrs: Vec<Option<XattrChange>>,
+    },
     /// Makes other sessions wait for this one's stores into a mapped file ([`OpReply::Done`]).
-    #[doc(hidden)]
-    ClaimStores(Needs<29, StoreClaim>),
+    ClaimStores(StoreClaim),
     /// Ends such a claim, if the session has it ([`OpReply::Done`]).
-    #[doc(hidden)]
-    ReleaseStores(Needs<29, StoreClaim>),
+    ReleaseStores(StoreClaim),
     /// Like `Rename` or `Rmdir`, but fails with `TooEarly` unless its dependency was applied.
-    #[doc(hidden)]
-    Pipelined(Needs<31, Pipelined>),
+    Pipelined(Pipelined),
 }
 
 /// The arguments of `Op::WriteIf`. Not offered to users.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteIf {
     pub ino: InodeId,
@@ -281,7 +271,6 @@ pub struct WriteIf {
 }
 
 /// The condition of `Op::WriteIf`. Not offered to users.
-#[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum WriteCondition {
@@ -297,7 +286,6 @@ pub enum WriteCondition {
 }
 
 /// One page of the reply to `Query::ChunkExtents`. Not offered to users.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkExtents {
     /// How many extents of all files use the chunk.
@@ -308,7 +296,6 @@ pub struct ChunkExtents {
 }
 
 /// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.
-#[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactedFile {
     pub ino: InodeId,
@@ -417,7 +404,7 @@ pub struct WritebackCommit {
     /// application set after the write.
     pub written_at: Option<Timestamp>,
     /// Whether the commit also returns the write delegation.
-    pub returns_right: bool,
+    pub returns_delegation: bool,
 }
 
 /// A request to set or release a lock. `kind` and `key` identify the owner within the session.
@@ -496,7 +483,7 @@ pub enum OpReply {
         attributes: Vec<Attributes>,
     },
     /// AcquireWrite: whether the session now holds the write delegation.
-    WriteRight {
+    WriteDelegation {
         granted: bool,
         attributes: Attributes,
     },
@@ -509,7 +496,7 @@ pub enum OpReply {
     Reserved {
         bytes: u64,
         last_inode: InodeId,
-        block: Since<14, InodeBlock>,
+        block: InodeBlock,
     },
     /// Batch: the last applied journal entry, and the error of the next one, if any. As a special
     /// case, `refused` may be `NoSpace` although all entries were applied. This tells the client to
@@ -528,9 +515,9 @@ pub enum OpReply {
         attributes: Attributes,
     },
     /// Measure.
-    Totals(Needs<16, Totals>),
+    Totals(Totals),
     /// AdjustCredit: the additional credit granted.
-    Credit(Needs<24, QuotaUsage>),
+    Credit(QuotaUsage),
 }
 
 impl OpReply {
@@ -540,7 +527,7 @@ impl OpReply {
             OpReply::Entry { attributes, .. }
             | OpReply::Attributes(attributes)
             | OpReply::Written { attributes, .. }
-            | OpReply::WriteRight { attributes, .. }
+            | OpReply::WriteDelegation { attributes, .. }
             | OpReply::AllocatedOrCopied { attributes, .. } => Some(attributes),
             _ => None,
         }
@@ -552,7 +539,7 @@ impl OpReply {
             OpReply::Entry { attributes, .. }
             | OpReply::Attributes(attributes)
             | OpReply::Written { attributes, .. }
-            | OpReply::WriteRight { attributes, .. }
+            | OpReply::WriteDelegation { attributes, .. }
             | OpReply::AllocatedOrCopied { attributes, .. } => std::slice::from_mut(attributes),
             OpReply::Committed { attributes, .. } => attributes,
             OpReply::Done
@@ -627,7 +614,7 @@ pub enum Query {
     Reclaim {
         term: Term,
         open: Vec<(InodeId, u64)>,
-        rights: Vec<(InodeId, Delegation)>,
+        delegations: Vec<(InodeId, Delegation)>,
         last: bool,
     },
     /// Sizes for `statfs`.
@@ -668,56 +655,56 @@ pub enum Query {
     Sync(SyncStage),
     /// Like `Resolve`, for use before a fork. It never evicts a session: in directories delegated
     /// to an unresponsive session, it uses the last flushed state.
-    Find(Needs<16, Vec<Name>>),
+    Find(Vec<Name>),
     /// Returns the [`Origin`] of each of these inodes.
-    Origins(Needs<16, Vec<InodeId>>),
+    Origins(Vec<InodeId>),
     /// Lists directories that have snapshots, resuming after the given `.snap` inode.
-    Snapshots(Needs<16, InodeId>),
+    Snapshots(InodeId),
     /// Returns the quota that applies to this directory.
-    Quota(Needs<16, InodeId>),
+    Quota(InodeId),
     /// Like `Space`, but limited by the quota that applies to this inode, if any.
-    SpaceIn(Needs<16, InodeId>),
+    SpaceIn(InodeId),
     /// Returns the quotas that are set on any of these directories.
-    QuotaPolicies(Needs<24, Vec<InodeId>>),
+    QuotaPolicies(Vec<InodeId>),
     /// Returns the stored sizes of these snapshots.
-    SnapshotSizes(Needs<24, Vec<InodeId>>),
+    SnapshotSizes(Vec<InodeId>),
     /// Does a bounded amount of work on these snapshot comparisons, and returns the partial results
     /// and the remaining comparisons ([`QueryReply::Compared`]).
-    Compare(Needs<24, Vec<Comparison>>),
+    Compare(Vec<Comparison>),
     /// Like `Lookup`, but returns [`QueryReply::File`] for a file that `Layouts` would not skip.
-    #[doc(hidden)]
-    LookupFile(Needs<25, (InodeId, Name)>),
+    LookupFile {
+        parent: InodeId,
+        name: Name,
+    },
     /// Returns the small files among a directory's entries after the cookie, and grants
     /// `Delegation::FILES`. The reply is `Done` if that cannot be granted. Recalls nothing.
-    #[doc(hidden)]
-    Files(Needs<25, (InodeId, Cookie)>),
+    Files {
+        directory: InodeId,
+        after: Cookie,
+    },
     /// Asks the saver to save the changes up to this log index now. A new leader forgets that.
-    #[doc(hidden)]
-    SaveNow(Needs<27, u64>),
+    SaveNow(u64),
     /// Asks what holds the space, as of this log index or later. The reply is `Done` until the
     /// leader has found out.
-    #[doc(hidden)]
-    Breakdown(Needs<27, u64>),
+    Breakdown(u64),
     /// Finds the file's extents that use this chunk, from this slot on. Recalls nothing.
-    #[doc(hidden)]
-    ChunkExtents(Needs<27, (InodeId, ChunkHash, u64)>),
+    ChunkExtents {
+        ino: InodeId,
+        hash: ChunkHash,
+        from_slot: u64,
+    },
     /// Prefetches the extended attributes of these inodes, skipping those with large ones. Like
     /// `Layouts`, this neither recalls nor grants delegations.
-    #[doc(hidden)]
-    XattrSets(Needs<28, Vec<InodeId>>),
+    XattrSets(Vec<InodeId>),
     /// Returns the summary of the modes in a subtree that `Op::Measure` has cached.
-    #[doc(hidden)]
-    OwnerAccess(Needs<29, InodeId>),
+    OwnerAccess(InodeId),
     /// Waits for the silent sessions that may have buffered changes in a subtree, as its removal
     /// would ([`QueryReply::Done`]).
-    #[doc(hidden)]
-    AwaitSilentWriters(Needs<29, InodeId>),
+    AwaitSilentWriters(InodeId),
     /// Lists the mounts whose changes the cluster may lack. Recalls nothing.
-    #[doc(hidden)]
-    MountsAtRisk(Needs<30, ()>),
+    MountsAtRisk,
     /// Lists what these directories do not share, after their cookies. Recalls nothing.
-    #[doc(hidden)]
-    OwnEntries(Needs<30, Vec<(InodeId, Cookie)>>),
+    OwnEntries(Vec<(InodeId, Cookie)>),
 }
 
 /// An identity that allows comparing forks with each other and with their source without reading
@@ -876,32 +863,26 @@ pub enum QueryReply {
     Xattr(Bytes),
     /// In the format of listxattr(2): each name ends with a NUL.
     Xattrs(Bytes),
-    Origins(Needs<16, Vec<Origin>>),
+    Origins(Vec<Origin>),
     /// Snapshots: the next page, in order. Empty at the end.
-    Snapshots(Needs<16, Vec<WithSnapshots>>),
+    Snapshots(Vec<WithSnapshots>),
     /// `None` if no quota applies.
-    Quota(Needs<16, Option<Quota>>),
-    QuotaPolicies(Needs<24, Vec<(InodeId, QuotaPolicy)>>),
-    SnapshotSizes(Needs<24, Vec<SnapshotSize>>),
-    Compared(Needs<24, Compared>),
-    #[doc(hidden)]
-    File(Needs<25, (Attributes, FileLayout)>),
-    #[doc(hidden)]
-    Files(Needs<25, FilePage>),
+    Quota(Option<Quota>),
+    QuotaPolicies(Vec<(InodeId, QuotaPolicy)>),
+    SnapshotSizes(Vec<SnapshotSize>),
+    Compared(Compared),
+    File {
+        attributes: Attributes,
+        layout: FileLayout,
+    },
+    Files(FilePage),
     /// Replaces `Attributes` for a mount's inspection, if the file's writer is unresponsive.
-    #[doc(hidden)]
-    Incomplete(Needs<27, Attributes>),
-    #[doc(hidden)]
-    Breakdown(Needs<27, Breakdown>),
-    #[doc(hidden)]
-    ChunkExtents(Needs<27, ChunkExtents>),
-    #[doc(hidden)]
-    XattrSets(Needs<28, Vec<XattrSet>>),
-    #[doc(hidden)]
-    OwnerAccess(Needs<29, OwnerAccess>),
-    #[doc(hidden)]
-    MountsAtRisk(Needs<30, Vec<MountAtRisk>>),
+    Incomplete(Attributes),
+    Breakdown(Breakdown),
+    ChunkExtents(ChunkExtents),
+    XattrSets(Vec<XattrSet>),
+    OwnerAccess(OwnerAccess),
+    MountsAtRisk(Vec<MountAtRisk>),
     /// A page for each of the first few directories, or `None` for one that is gone.
-    #[doc(hidden)]
-    OwnEntries(Needs<30, Vec<Option<OwnEntries>>>),
+    OwnEntries(Vec<Option<OwnEntries>>),
 }

@@ -2,7 +2,6 @@
 
 use super::internal::pipelining::{Dependency, Pipelined};
 use super::namespace::Op;
-use crate::level::Needs;
 
 impl Pipelined {
     pub fn is_possible(op: &Op) -> bool {
@@ -18,12 +17,12 @@ impl Pipelined {
             }
             _ => unreachable!("only renames and removals of directories are pipelined"),
         };
-        Op::Pipelined(Needs(Pipelined { dependency, parent, name, target }))
+        Op::Pipelined(Pipelined { dependency, parent, name, target })
     }
 
     /// Undoes [`Self::wrap`]. Leaves other operations alone.
     pub fn unwrap(op: &mut Op) -> Option<Dependency> {
-        let Op::Pipelined(Needs(pipelined)) = op else { return None };
+        let Op::Pipelined(pipelined) = op else { return None };
         let dependency = pipelined.dependency;
         *op = pipelined.op();
         Some(dependency)

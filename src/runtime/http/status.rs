@@ -22,7 +22,7 @@ pub fn json(cluster: &ClusterActivity) -> Value {
     let responder = status.members.iter().find(|member| member.member.id == status.node);
     let answered_by = responder
         .map_or_else(|| status.node.to_string(), |member| member.member.address.to_string());
-    let parts = status.findings.0.breakdown.0.iter().flat_map(|breakdown| breakdown.parts());
+    let parts = status.findings.breakdown.iter().flat_map(|breakdown| breakdown.parts());
     let parts = parts.map(|(key, text, bytes)| json!({ "key": key, "text": text, "bytes": bytes }));
     let repair = &status.repair;
     json!({
@@ -48,7 +48,7 @@ pub fn json(cluster: &ClusterActivity) -> Value {
         "available": status.space.available,
         "capacity": status.space.capacity,
         "breakdown": parts.collect::<Value>(),
-        "compression_saving": status.findings.0.compression_saving.0,
+        "compression_saving": status.findings.compression_saving,
         "sample_seconds": limits::ACTIVITY_SAMPLE_TIME.as_secs(),
         "nodes": status
             .members

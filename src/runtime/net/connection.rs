@@ -478,7 +478,7 @@ impl Connection {
                 if !repeated.owns_session() {
                     return Err(Status::AccessDenied.into());
                 }
-                self.establish(answer, repeated.of_dialler(frame.header.request), context);
+                self.establish(answer, repeated.of_dialer(frame.header.request), context);
                 Ok(())
             }
             Phase::Up { .. } => self.on_message(frame, context),
@@ -535,11 +535,11 @@ impl Connection {
                 self.is_client = dialer.kind == ProcessKind::Client;
                 let answer = handshake::answer(identity, dialer.lane);
                 self.sender.push_hello(&answer, dialer.sender)?;
-                handshake::check_dialler(identity, &dialer).map_err(Fault::Refused)?;
+                handshake::check_dialer(identity, &dialer).map_err(Fault::Refused)?;
                 if !dialer.owns_session() {
                     return Err(Fault::Refused(Status::AccessDenied));
                 }
-                self.establish(answer, dialer.of_dialler(frame.header.request), context);
+                self.establish(answer, dialer.of_dialer(frame.header.request), context);
                 Ok(())
             }
             (FrameKind::Handshake, Some(secret)) => {
@@ -553,7 +553,7 @@ impl Connection {
                 let payload = codec::encode(&answer, HELLO_BODY_BYTES_MAX)?;
                 let (message, keys) = handshake.answer(&payload)?;
                 self.sender.push_handshake(&message);
-                handshake::check_dialler(identity, &dialer).map_err(Fault::Refused)?;
+                handshake::check_dialer(identity, &dialer).map_err(Fault::Refused)?;
                 if dialer.kind == ProcessKind::Node && key.access != Access::Node {
                     return Err(Fault::Refused(Status::RoleTooLow));
                 }
@@ -625,7 +625,7 @@ impl Connection {
         context: &mut ReadContext<'_>,
     ) -> Result<(), Fault> {
         let check = |acceptor: &Hello| {
-            handshake::check_accepter(local, acceptor).map_err(|mismatch| Fault::Down {
+            handshake::check_acceptor(local, acceptor).map_err(|mismatch| Fault::Down {
                 reason: mismatch.reason,
                 wrong_node: mismatch.wrong_node,
             })
@@ -637,7 +637,7 @@ impl Connection {
                 if context.is_private {
                     self.check_acceptor_user()?;
                 }
-                self.establish(*local, acceptor.of_accepter(), context);
+                self.establish(*local, acceptor.of_acceptor(), context);
                 Ok(())
             }
             (FrameKind::Handshake, Some(handshake)) => {
@@ -646,7 +646,7 @@ impl Connection {
                 check(&acceptor)?;
                 self.enable_encryption(keys);
                 self.sender.push_hello(local, acceptor.sender)?;
-                self.establish(*local, acceptor.of_accepter(), context);
+                self.establish(*local, acceptor.of_acceptor(), context);
                 Ok(())
             }
             (FrameKind::Refusal, _) => {

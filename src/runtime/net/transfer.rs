@@ -1,7 +1,6 @@
 //! I/O scheduling for [`Net`]: serves ready connections round-robin, applies backpressure, and
 //! rate-limits the bulk lane (the connections that carry chunks and Raft snapshots).
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Lane, LinkEvent};
 use dfs_proto::status::Status;
@@ -229,9 +228,7 @@ fn decoded_bytes(event: &LinkEvent) -> usize {
         return 0;
     };
     match request {
-        Request::PutCompressed(Needs(upload)) | Request::PutGranted(Needs(upload)) => {
-            upload.length as usize
-        }
+        Request::PutCompressed(upload) | Request::PutGranted(upload) => upload.length as usize,
         _ => 0,
     }
 }

@@ -72,9 +72,7 @@ pub fn init_syslog(
 fn install(level: &str, format: LogFormat, writer: BoxMakeWriter) -> Result<(), String> {
     use tracing_subscriber::EnvFilter;
 
-    let parse = |text: &str| {
-        EnvFilter::try_new(log_level::normalize(text))
-    };
+    let parse = |text: &str| EnvFilter::try_new(log_level::normalize(text));
     let filter = match log_level::from_environment() {
         Some(text) => parse(&text).map_err(|error| format!("RUST_LOG='{text}': {error}"))?,
         None => parse(level).map_err(|error| {

@@ -7,7 +7,6 @@
 use std::time::Instant;
 
 use dfs_node::namespace::Command;
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, InodeId, Name, NodeId, ROOT, UploadId};
 use dfs_proto::wire::namespace::{
@@ -49,7 +48,7 @@ impl World {
 
     fn fork(&mut self, source: InodeId, name: &str) -> Result<InodeId, Status> {
         let fork = Fork::new(source, (ROOT, Name::new(name)?), None);
-        match self.op(Op::Fork(Needs(fork)))? {
+        match self.op(Op::Fork(fork))? {
             OpReply::Entry { attributes, .. } => Ok(attributes.ino),
             _ => Err(Status::Internal),
         }
@@ -74,7 +73,7 @@ impl World {
 
     fn remove(&mut self, name: &str) -> Result<(), Status> {
         let removed = RemoveTree { parent: ROOT, name: Name::new(name)?, required_owner: None };
-        self.op(Op::RemoveTree(Needs(removed))).map(drop)
+        self.op(Op::RemoveTree(removed)).map(drop)
     }
 
     /// Reaps all orphans. Returns the number of log entries that this took.

@@ -241,7 +241,7 @@ fn wait_until_stable(client: &Client, nodes: &[Node]) -> Result<u32> {
     let mut since = Instant::now();
     loop {
         let report: Box<StatusReport> = client.status()?;
-        let is_upgraded = report.from_leader && report.trees.0.level == Level::OWN;
+        let is_upgraded = report.from_leader && report.metadata.level == Level::OWN;
         if report.epoch.0 != epoch || !is_upgraded {
             (epoch, since) = (report.epoch.0, Instant::now());
         } else if since.elapsed() >= STABLE_AFTER {

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use dfs_node::namespace::{Command, LogEntry, Namespace, Raise, SpaceLimits};
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{
     Address, ClusterId, InodeId, Name, NodeId, RequestNumber, SessionId, Timestamp,
@@ -43,7 +43,7 @@ impl World {
             state: MemberState::Live,
         }))?;
         let raise = Raise { level: Level::OWN, epoch: world.namespace.map().epoch };
-        world.apply(Command::Raise(Needs(raise)))?;
+        world.apply(Command::Raise(raise))?;
         world.apply(Command::OpenSession { session: SESSION, is_caching: true })?;
 
         Ok(world)

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs_client::{Call, Client};
-use dfs_proto::level::Needs;
 use dfs_proto::types::Name;
 use dfs_proto::wire::namespace::Op;
 use dfs_test_support::posix::{ACCESS_ACL, acl_with_user, set_xattr};
@@ -82,7 +81,7 @@ fn save_that_stops_right_after_its_snapshot_gives_way() {
     let put = |seed| cluster.dfs_input(&["put", "-", "/file"], &random_bytes(seed, length)).ok();
     put(0);
     // This session stays, like that of a hung or killed save.
-    client.call(Call::Op(Op::BeginSave(Needs(())))).unwrap();
+    client.call(Call::Op(Op::BeginSave)).unwrap();
     let top = client.snapshot(b"/", Name::new(".dfs-save-0").unwrap()).unwrap();
     cluster.dfs_ok(&["rm", "/file"]);
     assert_eq!(client.totals_at(top.ino).unwrap().bytes, length as u64);

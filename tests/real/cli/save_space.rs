@@ -24,7 +24,7 @@ fn start(memory: &'static str) -> (Cluster, Client) {
     wait_until(
         TIMEOUT,
         "the level",
-        || matches!(client.call(Call::Map), Ok(Reply::Map(map)) if map.level.0 == Level::OWN),
+        || matches!(client.call(Call::Map), Ok(Reply::Map(map)) if map.level == Level::OWN),
     );
     (cluster, client)
 }

@@ -204,7 +204,7 @@ fn batch_skips_files_that_change_or_are_forked_meanwhile() {
         let mut expected = content(files[0].0, 4000).to_vec();
         if forks {
             let fork = dfs_proto::wire::namespace::Fork::new(directory, (ROOT, name("fork")), None);
-            cluster.call(other, Call::Op(Op::Fork(dfs_proto::level::Needs(fork))));
+            cluster.call(other, Call::Op(Op::Fork(fork)));
         } else {
             cluster.write(other, files[0], 10, &Bytes::from_static(b"new"));
             expected[10..13].copy_from_slice(b"new");

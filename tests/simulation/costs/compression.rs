@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     fn saving(&self) -> u64 {
-        self.leader().report().findings.0.compression_saving.0
+        self.leader().report().findings.compression_saving
     }
 
     fn preallocate(&mut self, client: Pid, ino: InodeId, length: usize) -> Result<Reply, Status> {

@@ -117,7 +117,7 @@ impl Cluster {
         run.world.caches = false;
         run.form();
         // Raising the protocol level sends a new map to all nodes and clients, so wait for it.
-        while run.world.nodes().any(|(_, node)| node.map().level.0 < Level::OWN) {
+        while run.world.nodes().any(|(_, node)| node.map().level < Level::OWN) {
             run.run_for(SECOND);
         }
         Cluster { run, names: 0, clients: 8 }

@@ -1,6 +1,5 @@
 //! Cost of quota accounting, in Raft log entries, while usage is far below the limit.
 
-use dfs_proto::level::Needs;
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 
 use super::*;
@@ -10,7 +9,7 @@ fn entries(limits: Option<QuotaLimits>, files: u64, pages: u64) -> u64 {
     let mut cluster = Cluster::new(1, 3);
     let admin = cluster.client();
     let top = cluster.add_inode(admin, create_op(ROOT, "top", NewKind::Directory, false));
-    cluster.call(admin, Call::Op(Op::SetQuota(Needs(SetQuota { ino: top, limits, user: None }))));
+    cluster.call(admin, Call::Op(Op::SetQuota(SetQuota { ino: top, limits, user: None })));
     cluster.run.world.writeback = true;
     let clients = ["a", "b", "c", "d"].map(|text| (cluster.caching_client(), text));
     let before = cluster.entries();

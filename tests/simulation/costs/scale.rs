@@ -1,7 +1,6 @@
 //! Scalability: the leader's cost per operation is independent of the number of nodes, and no
 //! single operation or failure blocks other calls for long.
 
-use dfs_proto::level::Needs;
 use dfs_proto::wire::namespace::Fork;
 
 use super::*;
@@ -107,7 +106,7 @@ fn fork_of_idle_tree_yields_after_each_entry() {
     cluster.run.run_for(15 * SECOND);
     let before = cluster.entries();
     let fork = Fork::new(source, (ROOT, name("copy")), None);
-    let token = cluster.run.send(client, Call::Op(Op::Fork(Needs(fork))));
+    let token = cluster.run.send(client, Call::Op(Op::Fork(fork)));
     while !cluster.run.is_complete(token) {
         cluster.run.run_for(10_000);
         let log = cluster.leader().group().expect("the leader has a log");
@@ -295,7 +294,7 @@ fn seventeenth_node_adds_placement_groups() {
     cluster.run.run_for(10 * SECOND);
     let map = cluster.leader().map();
     let namespace = cluster.leader().namespace();
-    assert!(map.has_many_groups.0);
+    assert!(map.has_many_groups);
     for placed in namespace.placed_chunks_after(None) {
         let mut owners = placement::owners(map, placement::group_in(map, &placed.hash));
         owners.sort();

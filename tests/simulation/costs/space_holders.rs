@@ -1,7 +1,6 @@
 //! Reports about space: what holds it, and whether it has run out.
 
 use dfs_proto::health::{Code, problems};
-use dfs_proto::level::Needs;
 
 use super::*;
 use crate::calls::{create, fork, remove_tree, unlink, write};
@@ -14,12 +13,11 @@ impl Cluster {
     /// In units: files, snapshots, removed files, saves, garbage and reservations.
     fn breakdown(&mut self, client: Pid) -> [u64; 6] {
         self.run.run_for(15 * SECOND);
-        let query = Query::Breakdown(Needs(self.run.namespace().applied()));
+        let query = Query::Breakdown(self.run.namespace().applied());
         let reply = self.call(client, Call::Query(query.clone()));
         assert!(matches!(reply, Reply::Query(QueryReply::Done)), "the scan is in the background");
         self.run.run_for(100 * MILLISECOND);
-        let Reply::Query(QueryReply::Breakdown(Needs(found))) =
-            self.call(client, Call::Query(query))
+        let Reply::Query(QueryReply::Breakdown(found)) = self.call(client, Call::Query(query))
         else {
             panic!("the scan is too slow")
         };
@@ -53,14 +51,14 @@ fn each_chunk_counts_for_its_first_holder() {
     let mode = AllocateMode::Reserve { keep_size: false };
     cluster.call(user, Call::Allocate { ino, range, mode, kill_privileges: false });
     cluster.call(user, Call::Op(Op::Link { ino, parent: ROOT, name: name("link") }));
-    let snapshots = cluster.add_inode(user, Op::OpenSnapshots(Needs(top)));
+    let snapshots = cluster.add_inode(user, Op::OpenSnapshots(top));
     cluster.call(user, fork(top, snapshots, name("old")));
     cluster.call(user, fork(top, ROOT, name("fork")));
     cluster.call(user, Call::Op(Op::Unlink { parent: top, name: name("data") }));
     assert_eq!(cluster.breakdown(user), [9, 0, 0, 0, 0, 5]);
 
-    cluster.call(saver, Call::Op(Op::BeginSave(Needs(()))));
-    let parent = cluster.add_inode(saver, Op::OpenSnapshots(Needs(ROOT)));
+    cluster.call(saver, Call::Op(Op::BeginSave));
+    let parent = cluster.add_inode(saver, Op::OpenSnapshots(ROOT));
     let Call::Op(op) = fork(ROOT, parent, name(".dfs-save-0")) else { unreachable!() };
     let ino = cluster.add_inode(saver, op);
     cluster.call(saver, Call::Open { ino });
@@ -72,7 +70,7 @@ fn each_chunk_counts_for_its_first_holder() {
     cluster.run.begin(Fault::Crash { host: LEADER, death: Death::Killed, restart_after: SECOND });
     assert_eq!(cluster.breakdown(user), [0, 2, 3, 4, 0, 5]);
     let Reply::Sessions(sessions) = cluster.call(user, Call::Sessions(None)) else { panic!() };
-    let held = sessions.iter().filter_map(|it| it.removed.0).filter(|files| files.count > 0);
+    let held = sessions.iter().filter_map(|it| it.removed).filter(|files| files.count > 0);
     assert_eq!(Vec::from_iter(held.map(|files| files.largest)), [(4 * UNIT, log)]);
 
     cluster.call(saver, Call::EndSession);
@@ -82,7 +80,7 @@ fn each_chunk_counts_for_its_first_holder() {
     // The parts on the status page also add up between scans.
     cluster.put_units(user, ROOT, "new", &[10]);
     let report = cluster.leader().report();
-    assert_eq!(report.findings.0.breakdown.0.unwrap().used(), report.space.used);
+    assert_eq!(report.findings.breakdown.unwrap().used(), report.space.used);
 }
 
 /// The scan takes several steps, but would miss its deadline if it walked each fork.

@@ -199,7 +199,7 @@ impl Operator {
             self.restart(&[number]);
         }
         let is_raised =
-            |site: &Site| site.leader().is_some_and(|leader| leader.map().level.0 == Level::OWN);
+            |site: &Site| site.leader().is_some_and(|leader| leader.map().level == Level::OWN);
         let has_dead_voter =
             |leader: &Node| leader.map().voters.iter().any(|voter| !leader.map().is_live(*voter));
         if !self.site.wait(200, is_raised) && self.site.leader().is_some_and(has_dead_voter) {
@@ -243,7 +243,7 @@ impl Operator {
     fn preempt(&mut self) -> Option<()> {
         self.site.expect("the links", |site| !site.has_outages());
         // Older releases drain one host at a time.
-        if self.site.leader()?.map().level.0 < Level::OWN || self.next_machine > MACHINES_MAX / 2 {
+        if self.site.leader()?.map().level < Level::OWN || self.next_machine > MACHINES_MAX / 2 {
             return None;
         }
         let are_all = self.layout.linger.is_some() && self.random.chance(1, 2);

@@ -81,7 +81,7 @@ impl Properties {
         let zones: BTreeSet<&str> = ample.map(|member| member.zone.as_str()).collect();
         let is_promised = is_undisturbed
             && map.epoch == self.epoch
-            && map.level.0 >= HOST_ZONES_SINCE
+            && map.level >= HOST_ZONES_SINCE
             && zones.len() > 1;
         if is_promised && machines_with(world, machines, &hash) < 2 {
             return Err(format!("fsync returned with one machine holding chunk {hash}"));
@@ -102,7 +102,7 @@ impl Properties {
         };
         let is_spread = |hash| machines_with(world, machines, hash) > 1 || !fits_elsewhere(hash);
         // Older releases move chunks only to their placement targets.
-        map.level.0 < Level::new(25) || self.chunks.iter().all(is_spread)
+        map.level < Level::new(25) || self.chunks.iter().all(is_spread)
     }
 
     pub fn check(&mut self, world: &World, machines: &Machines) -> Result<(), String> {
@@ -117,7 +117,7 @@ impl Properties {
         let since = self.healthy_since.unwrap_or(world.now);
         self.healthy_since = leader.is_some_and(is_healthy_on_three_hosts).then_some(since);
         let may_lose_host = self.may_lose_host(world.now);
-        let knows_zones = |leader: &&Node| leader.map().level.0 >= HOST_ZONES_SINCE;
+        let knows_zones = |leader: &&Node| leader.map().level >= HOST_ZONES_SINCE;
         if let Some(leader) = leader.filter(|_| may_lose_host).filter(knows_zones) {
             check_zones(world, machines, leader, &self.chunks)?;
         }

@@ -333,7 +333,7 @@ pub fn why_not_converged(world: &World, expected: &Expected) -> Option<String> {
         return Some(format!("{} still has a namespace replica", other.id()));
     }
     let metadata_nodes: Vec<&&Node> = nodes.iter().filter(has_metadata).collect();
-    let is_raised = leader.map().level.0 == Level::OWN;
+    let is_raised = leader.map().level == Level::OWN;
     let voters = leader.map().voters.len();
     if is_raised && metadata_nodes.len() != expected.metadata_nodes.max(voters).min(nodes.len()) {
         return Some(format!(

@@ -235,7 +235,7 @@ impl Run {
         let config = NodeConfig {
             zone: self.plan.zones.get(host).copied().unwrap_or_default().into(),
             id: reused.then_some(NodeId(host as u64 + 1)),
-            sabotage: self.bug,
+            injected_bug: self.bug,
             level: if is_older { self.plan.older_level } else { Level::OWN },
             trees: self.plan.metadata_nodes,
             ..NodeConfig::new(self.plan.address(host), self.plan.nodes[host], start)
@@ -545,7 +545,7 @@ impl Run {
         if self.plan.has_data_nodes() {
             self.run_until(30 * SECOND, "demotion to data nodes", |run| {
                 let leader = run.world.node_on(run.leader_host()?)?;
-                let is_raised = leader.map().level.0 == Level::OWN;
+                let is_raised = leader.map().level == Level::OWN;
                 let waits = || Some("the level is not raised".to_string());
                 if is_raised { why_not_converged(&run.world, &run.expected()) } else { waits() }
             });

@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_node::namespace::Command;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits::{self, COMMAND_VISITS_MAX, SLOT_BYTES};
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::posix::xattr::XattrName;
@@ -91,8 +91,8 @@ impl Cluster {
     }
 
     fn count_entries(&mut self, ino: InodeId) -> usize {
-        match self.call(Call::Op(Op::Measure(Needs(ino)))) {
-            Reply::Op(OpReply::Totals(Needs(totals))) => totals.names as usize,
+        match self.call(Call::Op(Op::Measure(ino))) {
+            Reply::Op(OpReply::Totals(totals)) => totals.names as usize,
             other => panic!("no totals in {other:?}"),
         }
     }
@@ -234,13 +234,13 @@ fn all_directories_with_snapshots_are_listed_with_their_paths() {
     let directories = cluster.populate(top, 400, NewKind::Directory);
     cluster.flush();
     for &ino in &directories {
-        let parent = ino_of(cluster.call(Call::Op(Op::OpenSnapshots(Needs(ino)))));
+        let parent = ino_of(cluster.call(Call::Op(Op::OpenSnapshots(ino))));
         cluster.call(fork(ino, parent, name("snapshot")));
     }
     let mut listed = 0;
     let mut after = InodeId(0);
-    while let Reply::Query(QueryReply::Snapshots(Needs(found))) =
-        cluster.call(Call::Query(Query::Snapshots(Needs(after))))
+    while let Reply::Query(QueryReply::Snapshots(found)) =
+        cluster.call(Call::Query(Query::Snapshots(after)))
         && !found.is_empty()
     {
         for one in found {
@@ -439,15 +439,15 @@ fn file_with_many_links_and_xattrs() {
     let mut cluster = Cluster::single();
     let top = cluster.directory(ROOT, "top");
     let set = SetQuota { ino: top, limits: Some(QuotaLimits::default()), user: None };
-    cluster.call(Call::Op(Op::SetQuota(Needs(set))));
+    cluster.call(Call::Op(Op::SetQuota(set)));
     let directories = cluster.populate(top, 600, NewKind::Directory);
     let ino = ino_of(cluster.call(create(top, "file", NewKind::File, 0)));
     let link = |&parent: &InodeId| Call::Op(Op::Link { ino, parent, name: name("link") });
     cluster.run.call_all(cluster.plain, directories.iter().map(link));
     cluster.run.call(cluster.caching, write(ino, 0, content(0, 4096))).unwrap();
     cluster.flush();
-    let quota = cluster.call(Call::Query(Query::Quota(Needs(top))));
-    let Reply::Query(QueryReply::Quota(Needs(Some(quota)))) = quota else { panic!("{quota:?}") };
+    let quota = cluster.call(Call::Query(Query::Quota(top)));
+    let Reply::Query(QueryReply::Quota(Some(quota))) = quota else { panic!("{quota:?}") };
     assert_eq!((quota.counted.names, quota.counted.blocks), (1201, 601 * 8));
     for index in 0..=COMMAND_VISITS_MAX {
         let name = XattrName::new(format!("user.{index}").as_bytes()).unwrap();
@@ -503,7 +503,7 @@ fn a_huge_directory_that_keeps_changing_is_forked_and_gets_a_quota() {
     assert_eq!(cluster.count_entries(copy), COUNT);
     for ino in [copy, top] {
         let set = SetQuota { ino, limits: Some(QuotaLimits::default()), user: None };
-        cluster.call(Call::Op(Op::SetQuota(Needs(set))));
+        cluster.call(Call::Op(Op::SetQuota(set)));
     }
     cluster.assert_all_is_freed();
 }
@@ -604,7 +604,7 @@ fn unflushed_hard_links_respect_quota() {
     let mut cluster = Cluster::single();
     let top = ino_of(cluster.call(create(ROOT, "top", NewKind::Directory, 0)));
     let limits = Some(QuotaLimits { bytes: Some(200 * SIZE), files: None });
-    cluster.call(Call::Op(Op::SetQuota(Needs(SetQuota { ino: top, limits, user: None }))));
+    cluster.call(Call::Op(Op::SetQuota(SetQuota { ino: top, limits, user: None })));
     let parent = cluster.directory(top, "owned");
     let ino = cluster.populate(parent, 1, NewKind::File)[0];
     cluster.run.call(cluster.caching, write(ino, 0, content(0, SIZE as usize))).unwrap();
@@ -704,7 +704,7 @@ fn a_leak_behind_many_open_files_is_reported() {
     run.call_all(*plain, open.iter().map(|&ino| Call::Open { ino }));
     run.call_all(*plain, names.map(|text| unlink(&text)));
     run.run_until(300 * SECOND, "finding the leak", |run| {
-        let leaked = run.world.node_on(0)?.report().findings.0.leaked_inodes;
+        let leaked = run.world.node_on(0)?.report().findings.leaked_inodes;
         (leaked != 1).then(|| format!("{leaked} leaked"))
     });
     run.world.node_on_mut(0).unwrap().inject_panic(None);

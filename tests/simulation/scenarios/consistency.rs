@@ -341,7 +341,7 @@ pub fn unlink_open_logs(plan: Plan, bug: Option<InjectedBug>) {
     run.world.injected_bug = bug;
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
-        let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
+        let is_low = |(_, node): (Pid, &Node)| node.map().level < Level::OWN;
         run.world.nodes().any(is_low).then(|| "a node is at an older level".into())
     });
     (run.world.caches, run.world.writeback) = (true, true);
@@ -387,7 +387,7 @@ pub fn replace_file_and_crash(plan: Plan, bug: Option<InjectedBug>) {
     run.world.injected_bug = bug;
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
-        let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
+        let is_low = |(_, node): (Pid, &Node)| node.map().level < Level::OWN;
         run.world.nodes().any(is_low).then(|| "a node is at an older level".into())
     });
     (run.world.caches, run.world.writeback) = (true, true);

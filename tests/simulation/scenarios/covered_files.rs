@@ -83,7 +83,7 @@ impl Scenario {
         run.world.delegations_max = DELEGATIONS_MAX;
         run.form();
         run.run_until(60 * SECOND, "raising the level", |run| {
-            let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
+            let is_low = |(_, node): (Pid, &Node)| node.map().level < Level::OWN;
             run.world.nodes().any(is_low).then(|| "a node is at an older level".into())
         });
         let clients = [0, 1, 2].map(|client| run.start_client(client));

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_node::node::InjectedBug;
-use dfs_proto::level::Needs;
 use dfs_proto::types::{ByteRange, Cookie, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{
     Fork, NewKind, Op, OpReply, Query, QueryReply, RemoveTree, RenameMode,
@@ -210,7 +209,7 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
     let source = create_delegated(&mut run, clients[0], ROOT, "source", NewKind::Directory);
     // A quota enables usage accounting, so the invariant checks verify that too.
     let set = SetQuota { ino: ROOT, limits: Some(QuotaLimits::default()), user: None };
-    run.call(clients[WRITERS], Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
+    run.call(clients[WRITERS], Call::Op(Op::SetQuota(set))).expect("a quota");
     let mut writers = Vec::new();
     for (index, &client) in clients[..WRITERS].iter().enumerate() {
         let text = format!("writer{index}");
@@ -240,7 +239,7 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
         let began = world.tick();
         let copy = name(&format!("copy{round}"));
         let fork = Fork::new(source, (ROOT, copy.clone()), None);
-        let token = world.run.send(forker, Call::Op(Op::Fork(Needs(fork))));
+        let token = world.run.send(forker, Call::Op(Op::Fork(fork)));
         while !world.run.is_complete(token) {
             world.work();
         }
@@ -253,7 +252,7 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
         forks += 1;
         world.check(forker, attributes.ino, began, acknowledged);
         let removed = RemoveTree { parent: ROOT, name: copy, required_owner: None };
-        let removed = world.run.call(forker, Call::Op(Op::RemoveTree(Needs(removed))));
+        let removed = world.run.call(forker, Call::Op(Op::RemoveTree(removed)));
         assert!(removed.is_ok() || seed % 2 == 1, "a removal returned {removed:?}");
     }
     assert!(forks > FORKS / 2, "only {forks} forks succeeded");

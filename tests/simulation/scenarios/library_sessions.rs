@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dfs_client::internal::{Environment, SessionKind};
 use dfs_client::{Call, Reply};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
@@ -101,14 +101,14 @@ fn session_gone_means_that_a_change_was_not_executed() {
 fn stage(run: &mut Run, client: Pid, data: &Bytes, fault: impl Fn(&mut Run, u64)) -> Call {
     let (parent, name) = (ROOT, name("target"));
     let new = StageFile { parent, name: name.clone(), mode: 0o644, umask: 0, uid: 0, gid: 0 };
-    let token = run.send(client, Call::Op(Op::StageFile(Needs(new))));
+    let token = run.send(client, Call::Op(Op::StageFile(new)));
     fault(run, 0);
     let Ok(Reply::Op(reply)) = run.wait(token) else { panic!("cannot stage") };
     let ino = reply.attributes().unwrap().ino;
     let token = run.send(client, write(ino, data));
     fault(run, 1);
     run.wait(token).unwrap();
-    Call::Op(Op::Publish(Needs(Publish { ino, parent, name, replaces: true })))
+    Call::Op(Op::Publish(Publish { ino, parent, name, replaces: true }))
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn staged_data_ends_with_a_killed_command_but_not_with_a_paused_one() {
     let data = Bytes::from(vec![1; 50_000]);
     let publish = stage(run, paused, &data, |_, _| {});
     stage(run, file, &data, |_, _| {});
-    run.call_ok(tree, Call::Op(Op::StageTree(Needs(()))));
+    run.call_ok(tree, Call::Op(Op::StageTree));
     assert_eq!(run.namespace().usage().inodes, 5);
     run.world.pause(paused);
     [file, tree].into_iter().for_each(|client| run.world.kill(client, Death::Killed));

@@ -44,7 +44,7 @@ impl Scene {
         let mut run = Run::new(plan, None);
         run.form();
         run.run_until(60 * SECOND, "raising the level", |run| {
-            let is_low = |(_, node): (Pid, &Node)| node.map().level.0 < Level::OWN;
+            let is_low = |(_, node): (Pid, &Node)| node.map().level < Level::OWN;
             run.world.nodes().any(is_low).then(String::new)
         });
         (run.world.caches, run.world.writeback, run.world.injected_bug) = (true, true, bug);

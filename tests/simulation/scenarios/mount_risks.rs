@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_client::internal::{DataCall, Environment};
 use dfs_client::{Call, Reply};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, ROOT};
 use dfs_proto::wire::internal::sessions::ClientDescription;
@@ -127,10 +127,8 @@ impl Scene {
     }
 
     fn is_worker_listed(&mut self) -> bool {
-        let reply = self.run.call_ok(self.command, Call::Query(Query::MountsAtRisk(Needs(()))));
-        let Reply::Query(QueryReply::MountsAtRisk(Needs(mounts))) = reply else {
-            panic!("{reply:?}")
-        };
+        let reply = self.run.call_ok(self.command, Call::Query(Query::MountsAtRisk));
+        let Reply::Query(QueryReply::MountsAtRisk(mounts)) = reply else { panic!("{reply:?}") };
         assert!(mounts.iter().all(|it| it.process.as_ref().unwrap().host_name == "w"));
         !mounts.is_empty()
     }
@@ -220,7 +218,7 @@ fn next_leader_knows_the_host_of_a_vanished_worker() {
         let Reply::Sessions(sessions) = reply else { panic!("{reply:?}") };
         let worker = sessions.into_iter().find(|it| it.client == client).unwrap();
         assert_eq!(worker.origin, None);
-        assert_eq!(worker.logged_origin.0.unwrap().process.host_name, "w");
+        assert_eq!(worker.logged_origin.unwrap().process.host_name, "w");
         scene.evict_worker(client);
     });
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_client::internal::DataCall;
 use dfs_client::{Call, Reply};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, InodeId, ROOT, SessionId};
@@ -150,7 +150,7 @@ impl Scene {
         let Reply::Status(report) = self.run.call_ok(self.command, Call::Status(None)) else {
             panic!("no report")
         };
-        report.findings.0.awaited.0
+        report.findings.awaited
     }
 }
 
@@ -246,7 +246,7 @@ fn nobody_waits_for_a_process_that_has_exited() {
         }
 
         scene.run.call_ok(scene.command, stat(scene.file));
-        scene.run.call_ok(scene.command, Call::Op(Op::OpenSnapshots(Needs(scene.directory))));
+        scene.run.call_ok(scene.command, Call::Op(Op::OpenSnapshots(scene.directory)));
         scene.assert_elapsed(AFTER_LEASE);
     });
 }
@@ -346,8 +346,7 @@ fn evicted_client_never_serves_stale_data() {
 fn first_snapshot_outwaits_the_grace_period() {
     let mut scene = Scene::new(1);
     scene.pause_holder();
-    let snapshot =
-        scene.run.send(scene.command, Call::Op(Op::OpenSnapshots(Needs(scene.directory))));
+    let snapshot = scene.run.send(scene.command, Call::Op(Op::OpenSnapshots(scene.directory)));
     scene.run.run_for(200 * SECOND);
 
     scene.run.world.resume(scene.holder);
@@ -571,7 +570,7 @@ fn a_removal_can_wait_in_advance_for_only_its_own_subtree() {
         scene.run.run_for(5 * SECOND);
 
         for (directory, seconds) in [(other, AFTER_LEASE), (scene.directory, AFTER_GRACE)] {
-            let query = Query::AwaitSilentWriters(Needs(directory));
+            let query = Query::AwaitSilentWriters(directory);
             scene.run.call_ok(scene.command, Call::Query(query));
             scene.assert_elapsed(seconds);
             assert_eq!(scene.run.namespace().writer(directory), None);

@@ -60,7 +60,7 @@ fn form(plan: Plan, count: usize, bug: Option<InjectedBug>) -> Run {
     run.run_until(60 * SECOND, "raising the level", |run| {
         let mut nodes = run.world.nodes();
         nodes
-            .any(|(_, node)| node.map().level.0 < Level::OWN)
+            .any(|(_, node)| node.map().level < Level::OWN)
             .then(|| "a node is at an older level".into())
     });
     run

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, InodeId, ROOT};
@@ -84,7 +84,7 @@ fn two_clients_fill_a_quota(plan: Plan) {
     let top = create_delegated(&mut run, clients[0], ROOT, "top", NewKind::Directory);
     let limits = Some(QuotaLimits { bytes: Some(LIMIT), files: None });
     let set = SetQuota { ino: top, limits, user: None };
-    run.call(clients[0], Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
+    run.call(clients[0], Call::Op(Op::SetQuota(set))).expect("a quota");
     let files = [("a", clients[0]), ("b", clients[1])].map(|(text, client)| {
         let directory = create_delegated(&mut run, client, top, text, NewKind::Directory);
         (client, create_delegated(&mut run, client, directory, "file", NewKind::File))
@@ -107,8 +107,8 @@ fn two_clients_fill_a_quota(plan: Plan) {
     for client in clients {
         run.call(client, Call::Flush).expect("acknowledged writes must fit in the quota");
     }
-    let query = Call::Query(Query::Quota(Needs(top)));
-    let Ok(Reply::Query(QueryReply::Quota(Needs(Some(Quota { counted, .. }))))) =
+    let query = Call::Query(Query::Quota(top));
+    let Ok(Reply::Query(QueryReply::Quota(Some(Quota { counted, .. })))) =
         run.call(clients[0], query)
     else {
         panic!("the quota is missing")
@@ -145,7 +145,7 @@ fn random_changes_at_the_limit(plan: Plan) {
     let top = create_delegated(&mut run, clients[0], ROOT, "top", NewKind::Directory);
     let limits = Some(QuotaLimits { bytes: Some(PAGES * 4096), files: Some(NAMES) });
     let set = SetQuota { ino: top, limits, user: None };
-    run.call(clients[0], Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
+    run.call(clients[0], Call::Op(Op::SetQuota(set))).expect("a quota");
     let mut tenants = clients.map(|client| {
         let directory =
             create_delegated(&mut run, client, top, &format!("{client:?}"), NewKind::Directory);
@@ -204,10 +204,8 @@ fn random_changes_at_the_limit(plan: Plan) {
     for client in clients {
         run.call(client, Call::Flush).expect("acknowledged writes must fit in the quota");
     }
-    let reply = run.call(clients[0], Call::Query(Query::Quota(Needs(top))));
-    let Ok(Reply::Query(QueryReply::Quota(Needs(Some(quota))))) = reply else {
-        panic!("{reply:?}")
-    };
+    let reply = run.call(clients[0], Call::Query(Query::Quota(top)));
+    let Ok(Reply::Query(QueryReply::Quota(Some(quota)))) = reply else { panic!("{reply:?}") };
     assert_eq!((quota.counted.names, quota.counted.blocks), (names, 8 * pages));
 }
 

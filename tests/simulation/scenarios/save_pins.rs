@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Patch, Source, WriteAt};
@@ -53,9 +53,9 @@ fn replace_files_after(seed: u64, step: Step, fails_over: bool) {
     };
     (0..count).for_each(|number| put(run, number));
 
-    let ino = created(run, saver, Call::Op(Op::BeginSave(Needs(()))));
+    let ino = created(run, saver, Call::Op(Op::BeginSave));
     run.call_ok(saver, Call::Open { ino });
-    let snapshots = created(run, saver, Call::Op(Op::OpenSnapshots(Needs(ROOT))));
+    let snapshots = created(run, saver, Call::Op(Op::OpenSnapshots(ROOT)));
     let top = created(run, saver, fork(ROOT, snapshots, name(".dfs-save-0")));
     let set = |run: &mut Run, slot: u64, source| {
         let at = WriteAt::Offset(slot * SLOT_BYTES);

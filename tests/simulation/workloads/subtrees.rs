@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -109,8 +109,7 @@ impl Subtrees {
                 Ok("fork")
             }
             9 | 10 if may_add && is_writable => {
-                let parent =
-                    self.call_for_inode(run, Call::Op(Op::OpenSnapshots(Needs(chosen.ino))))?;
+                let parent = self.call_for_inode(run, Call::Op(Op::OpenSnapshots(chosen.ino)))?;
                 let has_others = self.directories.iter().any(|one| one.parent == parent);
                 let ino = match self.call_for_inode(run, fork(chosen.ino, parent, new.clone())) {
                     // The snapshot directory (`.snap`) may be removed while it is empty. That is
@@ -193,7 +192,7 @@ impl Subtrees {
 
     fn set_quota(&self, run: &mut Run, ino: InodeId, files: Option<u64>) -> Result<(), Status> {
         let set = SetQuota { ino, limits: Some(QuotaLimits { bytes: None, files }), user: None };
-        run.call(self.client, Call::Op(Op::SetQuota(Needs(set)))).map(drop)
+        run.call(self.client, Call::Op(Op::SetQuota(set))).map(drop)
     }
 
     /// Makes a call that creates or finds an inode, and syncs it.

@@ -198,8 +198,8 @@ fn kind(body: &Body) -> &'static str {
         Body::Request(Request::Map { .. }) => "Map",
         Body::Request(Request::Renew { .. } | Request::RenewAfter(_)) => "Renew",
         Body::Request(Request::Namespace { .. }) => "Namespace",
-        Body::Request(Request::Query(Query::Files(_))) => "Files",
-        Body::Request(Request::Query(_) | Request::Inspect(_)) => "Query",
+        Body::Request(Request::Query(Query::Files { .. })) => "Files",
+        Body::Request(Request::Query(_) | Request::Inspect { .. }) => "Query",
         Body::Request(Request::Put { .. } | Request::PutCompressed(_) | Request::PutGranted(_)) => {
             "Put"
         }
@@ -372,7 +372,7 @@ impl World {
             caches,
             writeback: caches && self.writeback,
             op_timeout: self.op_timeout.unwrap_or(default_timeout),
-            sabotage: self.injected_bug,
+            injected_bug: self.injected_bug,
             cache_bytes: self.cache_bytes.unwrap_or(defaults.cache_bytes),
             ..defaults
         };
@@ -854,7 +854,7 @@ impl World {
         // The real transport also checks that the token matches the session ID. In the simulation,
         // honest clients send the default token and are exempt.
         let is_own = hello.token == SessionToken::default() || hello.owns_session();
-        let accepted = is_own && handshake::check_dialler(&identity, &hello).is_ok();
+        let accepted = is_own && handshake::check_dialer(&identity, &hello).is_ok();
         self.send(id, 0, Arrival::Up(answer), 0);
         if !accepted {
             self.send(id, 0, Arrival::Down(Status::Disconnected, None), 0);
@@ -907,10 +907,10 @@ impl World {
             && let Body::Notice(Notice::Map(map)) | Body::Response(Ok(Response::Map(Some(map)))) =
                 &mut body
         {
-            map.level.0 = map.level.0.min(older);
+            map.level = map.level.min(older);
         }
-        if let Body::Response(Ok(Response::Renewed { rights_max, .. })) = &mut body {
-            *rights_max = self.delegations_max.min(*rights_max);
+        if let Body::Response(Ok(Response::Renewed { delegations_max, .. })) = &mut body {
+            *delegations_max = self.delegations_max.min(*delegations_max);
         }
         let mut digest = DefaultHasher::new();
         digest.write(&bytes);
@@ -1033,7 +1033,7 @@ impl World {
                 LinkEvent::Received { link, frame }
             }
             Arrival::Frame(_) => return,
-            Arrival::Up(answer) => match handshake::check_accepter(&hello, &answer) {
+            Arrival::Up(answer) => match handshake::check_acceptor(&hello, &answer) {
                 Ok(()) => {
                     connection.ends[end].state = EndState::Up;
                     LinkEvent::Up { link, peer: answer }

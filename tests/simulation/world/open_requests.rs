@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use dfs_node::namespace::Namespace;
-use dfs_proto::level::Needs;
 use dfs_proto::link::{Frame, LinkId};
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::message::{Body, Request};
@@ -45,10 +44,10 @@ impl OpenRequests {
             Body::Request(Request::Query(query)) => of_query(query),
             Body::Request(Request::Namespace { op, .. }) => of_op(op),
             // A lookup that has been refused once still needs its directory.
-            Body::Request(Request::Inspect(Needs((
-                Query::Lookup { parent, .. } | Query::LookupFile(Needs((parent, _))),
-                _,
-            )))) => Needed { inodes: vec![*parent], ..Needed::default() },
+            Body::Request(Request::Inspect {
+                query: Query::Lookup { parent, .. } | Query::LookupFile { parent, .. },
+                ..
+            }) => Needed { inodes: vec![*parent], ..Needed::default() },
             _ => return,
         };
         if now > self.pruned_at + SECOND / 10 {
@@ -86,7 +85,7 @@ impl OpenRequests {
 
 fn of_query(query: &Query) -> Needed {
     match query {
-        Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
+        Query::Lookup { parent, name } | Query::LookupFile { parent, name } => {
             Needed { entries: vec![(*parent, name.clone())], ..Needed::default() }
         }
         Query::Attributes { ino }

@@ -9,7 +9,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::store_claims::StoreClaim;
@@ -94,7 +93,7 @@ impl Claims {
     pub fn poll(&mut self, now: Time) -> Option<(u64, Op)> {
         self.by_file.iter_mut().find_map(|(&ino, claim)| {
             claim.send_at.take_if(|at| *at <= now)?;
-            let body = Needs(StoreClaim { ino, number: claim.number });
+            let body = StoreClaim { ino, number: claim.number };
             let op = match claim.stage {
                 Stage::Releasing => Op::ReleaseStores(body),
                 _ => Op::ClaimStores(body),

@@ -109,7 +109,7 @@ impl Mappings {
             writebacks: WritebackQueue::new(dirty_limit(config.cache_bytes as u64)),
             // Shortly before an attempt times out, so that a waiting `msync` fails with it.
             stall_timeout: config.op_timeout / 5 * 4,
-            leaves_stores_behind: config.sabotage == Some(InjectedBug::StoresLeftBehind),
+            leaves_stores_behind: config.injected_bug == Some(InjectedBug::StoresLeftBehind),
             ..Mappings::default()
         }
     }

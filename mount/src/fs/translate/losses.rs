@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_client::Call;
 use dfs_proto::internal::IdMap;
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 use dfs_proto::wire::namespace::{Query, QueryReply, RenameMode};
@@ -232,7 +231,7 @@ impl Losses {
     ) -> Result<(), Status> {
         let parent = match result {
             Ok(dfs_client::Reply::Query(
-                QueryReply::Attributes(found) | QueryReply::Incomplete(Needs(found)),
+                QueryReply::Attributes(found) | QueryReply::Incomplete(found),
             )) if found.links > 0 => found.parent,
             // It was removed, or its creation was lost, which has marked its parent.
             Ok(_) | Err(Status::NotFound | Status::Stale) => ROOT,

@@ -37,7 +37,6 @@ use std::time::Duration;
 use dfs_client::Call;
 use dfs_client::internal::Submission;
 use dfs_proto::internal::mount_commands;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
@@ -293,7 +292,7 @@ impl Translator {
                 snapshots::on_promotion_step(calls, promotion, result)
             }
             Continuation::Usage { token, ino } => match result {
-                Err(Status::NoData) => calls.op(token, ReplyKind::Usage, Op::Measure(Needs(ino))),
+                Err(Status::NoData) => calls.op(token, ReplyKind::Usage, Op::Measure(ino)),
                 result => self.send_result(token, ReplyKind::Xattr, result),
             },
             Continuation::Space { token } => quotas::on_statfs(calls, token, result),
@@ -742,13 +741,13 @@ impl Translator {
                 self.calls.call(Continuation::Reply { token, kind: ReplyKind::Nodes }, Call::Map);
             }
             Request::Xattr { ino, name } if name == mount_commands::ORIGIN.as_bytes() => {
-                self.calls.query(token, ReplyKind::Origin, Query::Origins(Needs(vec![ino])))
+                self.calls.query(token, ReplyKind::Origin, Query::Origins(vec![ino]))
             }
             Request::Xattr { ino, name } if name == mount_commands::INODE.as_bytes() => {
                 self.calls.query(token, ReplyKind::Inode, Query::Attributes { ino })
             }
             Request::Xattr { ino, name } if name == mount_commands::SETTLED.as_bytes() => {
-                self.calls.query(token, ReplyKind::Settled, Query::AwaitSilentWriters(Needs(ino)))
+                self.calls.query(token, ReplyKind::Settled, Query::AwaitSilentWriters(ino))
             }
             Request::Xattr { ino, name } if name.starts_with(mount_commands::LAYOUT.as_bytes()) => {
                 let range = replies::layout_range(&name).ok_or(Status::NoData)?;
@@ -756,7 +755,7 @@ impl Translator {
                 self.calls.query(token, ReplyKind::Layout, query)
             }
             Request::Xattr { ino, name } if name == mount_commands::QUOTA.as_bytes() => {
-                self.calls.query(token, ReplyKind::QuotaUsage, Query::Quota(Needs(ino)))
+                self.calls.query(token, ReplyKind::QuotaUsage, Query::Quota(ino))
             }
             Request::Xattr { ino, name } => {
                 let is_usage = name == USAGE_XATTR;

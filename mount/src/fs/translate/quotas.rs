@@ -3,7 +3,6 @@
 //! the limits.
 
 use dfs_client::Call;
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Op, Query};
@@ -18,7 +17,7 @@ const QUOTA_XATTR: &[u8] = b"trusted.dfs.quota";
 
 /// Starts a statfs(2) for this inode.
 pub(super) fn statfs(calls: &mut CallQueue, token: Token, ino: InodeId) {
-    calls.call(Continuation::Space { token }, Call::Query(Query::SpaceIn(Needs(ino))));
+    calls.call(Continuation::Space { token }, Call::Query(Query::SpaceIn(ino)));
 }
 
 /// Replies to statfs(2). Falls back to cluster-wide totals if the cluster lacks quota support.
@@ -43,7 +42,7 @@ pub(super) fn handle_xattr(
 ) -> Result<bool, Status> {
     let (ino, limits) = match request {
         Request::Xattr { ino, name } if name == QUOTA_XATTR => {
-            calls.query(token, ReplyKind::Quota, Query::Quota(Needs(*ino)));
+            calls.query(token, ReplyKind::Quota, Query::Quota(*ino));
             return Ok(true);
         }
         Request::SetXattr { ino, new } if new.name == QUOTA_XATTR => {
@@ -52,7 +51,7 @@ pub(super) fn handle_xattr(
         Request::RemoveXattr { ino, name } if name == QUOTA_XATTR => (*ino, None),
         _ => return Ok(false),
     };
-    calls.op(token, ReplyKind::Done, Op::SetQuota(Needs(SetQuota { ino, limits, user: None })));
+    calls.op(token, ReplyKind::Done, Op::SetQuota(SetQuota { ino, limits, user: None }));
     Ok(true)
 }
 

@@ -5,7 +5,6 @@
 //! allow reading. The cluster caches a summary of them, so the size of the source does not matter.
 
 use dfs_client::{Call, Reply};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, ROOT};
 use dfs_proto::wire::internal::owner_access::OwnerAccess;
@@ -47,10 +46,10 @@ impl ReadableCheck {
     /// `None` once the check has passed.
     pub fn next_call(&mut self) -> Option<Call> {
         Some(match self.step {
-            Step::FindRoot => Call::Query(Query::Find(Needs(self.paths.pop()?))),
+            Step::FindRoot => Call::Query(Query::Find(self.paths.pop()?)),
             Step::FindParent { ino, .. } => Call::Query(Query::Attributes { ino }),
-            Step::Measure => Call::Op(Op::Measure(Needs(self.source))),
-            Step::ReadSummary => Call::Query(Query::OwnerAccess(Needs(self.source))),
+            Step::Measure => Call::Op(Op::Measure(self.source)),
+            Step::ReadSummary => Call::Query(Query::OwnerAccess(self.source)),
             Step::Passed => return None,
         })
     }
@@ -92,7 +91,7 @@ impl ReadableCheck {
 /// The result of `Query::OwnerAccess`. An older leader promises nothing.
 pub(super) fn owner_access(result: Result<Reply, Status>) -> Result<OwnerAccess, Status> {
     match result {
-        Ok(Reply::Query(QueryReply::OwnerAccess(Needs(access)))) => Ok(access),
+        Ok(Reply::Query(QueryReply::OwnerAccess(access))) => Ok(access),
         Ok(_) => Err(Status::Malformed),
         Err(Status::NotSupported) => Ok(OwnerAccess::default()),
         Err(status) => Err(status),

@@ -2,7 +2,6 @@
 
 use dfs_proto::health::{self, Code, Severity};
 use dfs_proto::internal::mount_commands;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
@@ -90,16 +89,16 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
         (ReplyKind::Xattr, dfs_client::Reply::Query(QueryReply::Xattrs(names))) => {
             Reply::Xattrs(names)
         }
-        (ReplyKind::Usage, dfs_client::Reply::Op(OpReply::Totals(Needs(totals)))) => {
+        (ReplyKind::Usage, dfs_client::Reply::Op(OpReply::Totals(totals))) => {
             let Totals { names, directories, bytes, .. } = totals;
             let files = names - directories;
             let text = format!("bytes={bytes} files={files} directories={directories}");
             Reply::Xattr(text.into())
         }
-        (ReplyKind::Quota, dfs_client::Reply::Query(QueryReply::Quota(Needs(quota)))) => {
+        (ReplyKind::Quota, dfs_client::Reply::Query(QueryReply::Quota(quota))) => {
             Reply::Xattr(format_quota(&quota.ok_or(Status::NoData)?.limits).into())
         }
-        (ReplyKind::QuotaUsage, dfs_client::Reply::Query(QueryReply::Quota(Needs(quota)))) => {
+        (ReplyKind::QuotaUsage, dfs_client::Reply::Query(QueryReply::Quota(quota))) => {
             let Quota { directory, limits, counted, .. } = quota.ok_or(Status::NoData)?;
             let [files, bytes] =
                 [limits.files, limits.bytes].map(|it| it.map_or("-".into(), |it| it.to_string()));
@@ -114,7 +113,7 @@ pub(super) fn to_reply(kind: ReplyKind, reply: dfs_client::Reply) -> Result<Repl
             let addresses = Vec::from_iter(map.members.iter().map(|it| it.address.to_string()));
             Reply::Xattr(addresses.join(",").into())
         }
-        (ReplyKind::Origin, dfs_client::Reply::Query(QueryReply::Origins(Needs(origins)))) => {
+        (ReplyKind::Origin, dfs_client::Reply::Query(QueryReply::Origins(origins))) => {
             Reply::Xattr(origins.first().ok_or(Status::Malformed)?.number.to_string().into())
         }
         (ReplyKind::Settled, _) => Reply::Xattr("".into()),

@@ -22,7 +22,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use dfs_client::Call;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
@@ -110,7 +109,7 @@ impl Snapshots {
         context: Context,
     ) -> Option<Op> {
         let source = *self.snapdir_parents.get(&parent).filter(|_| *kind == NewKind::Directory)?;
-        Some(Op::Fork(Needs(Fork::new(source, (parent, name.clone()), required_owner(context)))))
+        Some(Op::Fork(Fork::new(source, (parent, name.clone()), required_owner(context))))
     }
 
     /// The recursive removal for an `rmdir` in a snapshot directory. `None` elsewhere.
@@ -118,7 +117,7 @@ impl Snapshots {
         self.snapdir_parents.get(&parent)?;
         let name = name.clone();
         let required_owner = required_owner(context);
-        Some(Op::RemoveTree(Needs(RemoveTree { parent, name, required_owner })))
+        Some(Op::RemoveTree(RemoveTree { parent, name, required_owner }))
     }
 
     /// Whether owners can create a snapshot directory just by looking it up.
@@ -169,13 +168,13 @@ pub(super) fn on_promotion_step(
 ) {
     let Promotion { token, user, .. } = *promotion;
     let status = match result {
-        Ok(dfs_client::Reply::Op(OpReply::Totals(Needs(totals)))) if totals.owner == Some(user) => {
+        Ok(dfs_client::Reply::Op(OpReply::Totals(totals))) if totals.owner == Some(user) => {
             return calls.entry_op(token, ReplyKind::Done, promotion.rename);
         }
         Ok(dfs_client::Reply::Op(_)) => Status::NotPermitted,
         Ok(found) => match attributes_of(found) {
             Ok(found) => {
-                let measure = Call::Op(Op::Measure(Needs(found.ino)));
+                let measure = Call::Op(Op::Measure(found.ino));
                 calls.call(Continuation::PromoteSnapshot(promotion), measure);
                 return;
             }
@@ -212,7 +211,7 @@ pub(super) fn on_step(
             let is_owner = attributes_of(reply)
                 .is_ok_and(|found| [0, Context::UNKNOWN_ID, found.uid].contains(&lookup.user));
             if is_owner {
-                let open = Call::Op(Op::OpenSnapshots(Needs(directory)));
+                let open = Call::Op(Op::OpenSnapshots(directory));
                 return next(SnapdirStep::Create, open);
             }
             Status::NotFound
@@ -311,13 +310,13 @@ mod tests {
             umask: 0,
         };
         let (token, id, call) = begin(&mut harness, OWNER);
-        assert!(matches!(call, Call::Op(Op::OpenSnapshots(Needs(DIRECTORY)))), "{call:?}");
+        assert!(matches!(call, Call::Op(Op::OpenSnapshots(DIRECTORY))), "{call:?}");
         let opened =
             OpReply::Entry { attributes: snapshots(), created: true, write_granted: false };
         harness.complete(id, Ok(dfs_client::Reply::Op(opened)));
         assert_eq!(harness.expect_reply(), (token, Reply::Entry(snapshots())));
         harness.submit(create(b"one", NewKind::Directory));
-        assert!(matches!(harness.expect_call().1, Call::Op(Op::Fork(Needs(fork)))
+        assert!(matches!(harness.expect_call().1, Call::Op(Op::Fork(fork))
             if fork.source == DIRECTORY && fork.required_owner == Some(OWNER)));
         harness.submit(create(b"file", NewKind::File));
         assert!(matches!(harness.expect_call().1, Call::Op(Op::Create { .. })));
@@ -352,7 +351,7 @@ mod tests {
         submit(&mut harness, Request::RemoveDirectory { parent: SNAPSHOTS, name: b"one".to_vec() });
         let (_, call) = harness.expect_call();
         assert!(
-            matches!(&call, Call::Op(Op::RemoveTree(Needs(removed)))
+            matches!(&call, Call::Op(Op::RemoveTree(removed))
                 if removed.required_owner.is_none()),
             "{call:?}"
         );
@@ -429,9 +428,9 @@ mod tests {
             let one = attributes(InodeId(30), FileKind::Directory);
             harness.complete_query(id, QueryReply::Attributes(one));
             let (id, call) = harness.expect_call();
-            assert!(matches!(call, Call::Op(Op::Measure(Needs(InodeId(30))))), "{call:?}");
+            assert!(matches!(call, Call::Op(Op::Measure(InodeId(30)))), "{call:?}");
             let totals = Totals { owner, ..Totals::default() };
-            harness.complete(id, Ok(dfs_client::Reply::Op(OpReply::Totals(Needs(totals)))));
+            harness.complete(id, Ok(dfs_client::Reply::Op(OpReply::Totals(totals))));
             if may {
                 let (id, call) = harness.expect_call();
                 assert!(matches!(call, Call::Op(Op::Rename { .. })), "{call:?}");

@@ -17,7 +17,6 @@ use std::collections::VecDeque;
 
 use dfs_client::Call;
 use dfs_proto::internal::mount_commands;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, XattrFlags};
@@ -139,7 +138,7 @@ impl Subtrees {
                 return Ok(true);
             }
             Request::Xattr { ino, name } if name == mount_commands::TOTALS.as_bytes() => {
-                Op::Measure(Needs(*ino))
+                Op::Measure(*ino)
             }
             Request::MakeNode { parent, name, kind: NewKind::Directory, .. }
             | Request::RemoveDirectory { parent, name } => {
@@ -190,12 +189,12 @@ impl Subtrees {
             owner.unwrap_or(0) == 0 && !(self.identify.controls_quotas)(&context);
         // A snapshot is created inside its source, so Linux has found that mount writable.
         let is_snapshot = match &op {
-            Op::Fork(Needs(fork)) => snapshots.directory_of(fork.parent).is_some(),
+            Op::Fork(fork) => snapshots.directory_of(fork.parent).is_some(),
             op => matches!(op, Op::OpenSnapshots(_)),
         };
 
         let source = match &mut op {
-            Op::RemoveTree(Needs(removal)) => {
+            Op::RemoveTree(removal) => {
                 removal.required_owner = if is_confined_root { Some(context.uid) } else { owner };
                 if caller.above_mount_points.is_empty() {
                     calls.entry_op(token, ReplyKind::Done, op);
@@ -206,12 +205,12 @@ impl Subtrees {
                 }
                 removal.parent
             }
-            Op::Fork(Needs(fork)) => {
+            Op::Fork(fork) => {
                 let is_charged = is_confined_root && is_snapshot;
                 fork.required_owner = if is_charged { Some(CONFINED_ROOT) } else { owner };
                 fork.source
             }
-            Op::Measure(Needs(source)) | Op::OpenSnapshots(Needs(source)) => *source,
+            Op::Measure(source) | Op::OpenSnapshots(source) => *source,
             _ => unreachable!("not a subtree operation"),
         };
 
@@ -221,7 +220,7 @@ impl Subtrees {
             _ => ReadableCheck::default(),
         };
         let (step, query) = match &op {
-            Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
+            Op::RemoveTree(RemoveTree { parent, name, .. }) => {
                 (SubtreeStep::Victim, Query::Lookup { parent: *parent, name: name.clone() })
             }
             _ => (SubtreeStep::Owner, Query::Attributes { ino: source }),
@@ -237,11 +236,9 @@ impl Subtrees {
     /// create a snapshot directory, these must count against its quota too.
     pub fn snapshot(&self, calls: &mut CallQueue, token: Token, context: Context, op: Op) {
         match &op {
-            Op::Fork(Needs(fork))
-                if context.uid == 0 && !(self.identify.controls_quotas)(&context) =>
-            {
+            Op::Fork(fork) if context.uid == 0 && !(self.identify.controls_quotas)(&context) => {
                 let charged =
-                    Op::Fork(Needs(Fork { required_owner: Some(CONFINED_ROOT), ..fork.clone() }));
+                    Op::Fork(Fork { required_owner: Some(CONFINED_ROOT), ..fork.clone() });
                 let continuation = Continuation::ChargeSnapshot { token, uncharged: Box::new(op) };
                 calls.call(continuation, Call::Op(charged));
             }
@@ -288,10 +285,10 @@ impl Subtrees {
                     return Err(HAS_MOUNT_POINT);
                 }
             }
-            (SubtreeStep::Op, Ok(dfs_client::Reply::Op(OpReply::Totals(Needs(totals))))) => {
+            (SubtreeStep::Op, Ok(dfs_client::Reply::Op(OpReply::Totals(totals)))) => {
                 require(totals.owner)?;
                 call.step = SubtreeStep::OwnerAccess(totals);
-                let query = Query::OwnerAccess(Needs(call.source));
+                let query = Query::OwnerAccess(call.source);
                 calls.call(Continuation::Subtree(call), Call::Query(query));
                 return Ok(None);
             }
@@ -320,7 +317,7 @@ impl Subtrees {
         }
 
         let (step, next) = if let Some(path) = call.unchecked.pop() {
-            (SubtreeStep::MountPoints, Call::Query(Query::Find(Needs(path))))
+            (SubtreeStep::MountPoints, Call::Query(Query::Find(path)))
         } else if let Some(next) = call.readable.next_call() {
             (SubtreeStep::Readable, next)
         } else {
@@ -376,17 +373,15 @@ impl Announcement {
     /// The operation, still without its required owner.
     fn into_op(self, snapshots: &Snapshots) -> Result<Op, Status> {
         let Announcement { verb, parent, name, source } = self;
-        let fork = |source| Op::Fork(Needs(Fork::new(source, (parent, name.clone()), None)));
+        let fork = |source| Op::Fork(Fork::new(source, (parent, name.clone()), None));
         Ok(match (verb, source, snapshots.directory_of(parent)) {
-            (Verb::Remove, ..) => {
-                Op::RemoveTree(Needs(RemoveTree { parent, name, required_owner: None }))
-            }
+            (Verb::Remove, ..) => Op::RemoveTree(RemoveTree { parent, name, required_owner: None }),
             // The source was opened on another mount. This status stands for EXDEV.
             (_, None, _) => return Err(Status::OtherQuota),
             (Verb::Fork, Some(source), None) => fork(source),
             (Verb::Snapshot, Some(source), Some(directory)) if source == directory => fork(source),
             (Verb::Snapdir, Some(source), _) if source == parent && name == Name::snapshots() => {
-                Op::OpenSnapshots(Needs(source))
+                Op::OpenSnapshots(source)
             }
             _ => return Err(Status::InvalidArgument),
         })
@@ -422,7 +417,7 @@ mod tests {
     fn is_recursive(harness: &mut Harness, context: Context, parent: InodeId, name: &str) -> bool {
         let request = Request::RemoveDirectory { parent, name: name.into() };
         harness.translator.on_request(0, context, request);
-        let Call::Op(Op::RemoveTree(Needs(removal))) = harness.expect_call().1 else {
+        let Call::Op(Op::RemoveTree(removal)) = harness.expect_call().1 else {
             return false;
         };
         assert_eq!(removal.required_owner, Some(context.uid));
@@ -458,7 +453,7 @@ mod tests {
         harness.complete(read_mark, Err(Status::NoData));
         for owner in [Some(CONFINED_ROOT), None] {
             let (id, call) = harness.expect_call();
-            assert!(matches!(call, Call::Op(Op::Fork(Needs(it))) if it.required_owner == owner));
+            assert!(matches!(call, Call::Op(Op::Fork(it)) if it.required_owner == owner));
             harness.complete(id, Err(Status::NotPermitted));
         }
     }

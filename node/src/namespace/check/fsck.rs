@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits::{self, COMMAND_VISITS_MAX};
 use dfs_proto::posix::xattr::{XattrFlags, XattrName};
 use dfs_proto::status::Status;
@@ -84,11 +83,9 @@ impl Namespace {
                 let (names, next) = self.names_of(after.as_ref(), wanted);
                 Checked::Names { names, next }
             }
-            Check::VisibleNames(Needs((after, wanted))) => {
-                self.visible_names(after.as_ref(), wanted)
-            }
+            Check::VisibleNames { after, wanted } => self.visible_names(after.as_ref(), wanted),
             Check::Recorded { node, items } => Checked::Items(self.recorded(*node, items)),
-            Check::RecordedOn(Needs((node, after))) => {
+            Check::RecordedOn { node, after } => {
                 let (missing, next) = self.replicas_recorded_on(*node, *after);
                 Checked::Missing { visited: missing.len() as u64, missing, next }
             }
@@ -270,15 +267,15 @@ impl Namespace {
     fn check_quota_of(&self, slice: &mut Slice, ino: InodeId, inode: &Inode) -> usize {
         if let Some(own_quota) = inode.quota().filter(|_| inode.links > 0) {
             let counts = slice.counts_of(ino);
-            add(&mut counts.quota_names.0, own_quota.counted.names.wrapping_neg());
-            add(&mut counts.quota_blocks.0, own_quota.counted.blocks.wrapping_neg());
+            add(&mut counts.quota_names, own_quota.counted.names.wrapping_neg());
+            add(&mut counts.quota_blocks, own_quota.counted.blocks.wrapping_neg());
         }
         let shared = inode.sharing().map_or(0, |sharing| sharing.shared_up_to);
         let Some(quota) = self.store.quota_of(ino).filter(|_| shared > 0) else { return 0 };
         let (added, visits) = self.usage_of_shared_entries(ino);
         let counts = slice.counts_of(quota);
-        add(&mut counts.quota_names.0, added.names);
-        add(&mut counts.quota_blocks.0, added.blocks);
+        add(&mut counts.quota_names, added.names);
+        add(&mut counts.quota_blocks, added.blocks);
         visits
     }
 
@@ -323,8 +320,8 @@ impl Namespace {
         let is_counted = !self.is_snap_dir(entry.ino);
         if let Some(quota) = self.store.quota_of(directory).filter(|_| is_counted) {
             let counts = slice.counts_of(quota);
-            add(&mut counts.quota_names.0, 1);
-            add(&mut counts.quota_blocks.0, self.counted_blocks(entry.ino));
+            add(&mut counts.quota_names, 1);
+            add(&mut counts.quota_blocks, self.counted_blocks(entry.ino));
         }
         // A removed directory has no links, but keeps its entries until it is reaped.
         let adds_link = is_counted && !self.is_orphan(directory);
@@ -400,7 +397,7 @@ impl Namespace {
         let map = &self.header.map;
         if !chunk.holders.iter().any(|&holder| map.is_live(holder)) {
             unreadable.push(*hash);
-        } else if count_replicas(map, &chunk.holders) < chunk.replicas.0.needed(map) {
+        } else if count_replicas(map, &chunk.holders) < chunk.replicas.needed(map) {
             weak.push(*hash);
         }
     }

@@ -31,7 +31,7 @@ impl Namespace {
         for session in self.mount_risks().sessions() {
             assert!(self.session(session).is_some(), "an ended session has a risk report");
         }
-        for &ino in &self.header.exclusive_claims.0 {
+        for &ino in &self.header.exclusive_claims {
             assert_eq!(self.store_claimants(ino).count(), 1, "an exclusive claim is shared");
         }
         check(self);
@@ -57,8 +57,8 @@ impl Namespace {
         if inode.links == 0 {
             return; // Its entries are being removed incrementally.
         }
-        if let Some(quota) = &sharing.quota.0
-            && !sharing.is_quota_copied.0
+        if let Some(quota) = &sharing.quota
+            && !sharing.is_quota_copied
         {
             let Totals { names, blocks, .. } = self.recount(ino);
             assert_eq!(quota.counted, QuotaUsage { names, blocks }, "quota usage");

@@ -9,7 +9,6 @@
 
 use std::borrow::Cow;
 
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
@@ -152,12 +151,12 @@ impl Namespace {
         let mut inode = self.store.inode(directory).map(Cow::into_owned).ok_or(Status::Stale)?;
         let mut frozen = Frozen { images: 1, ..Frozen::default() };
         frozen.totals.owner = Some(inode.uid);
-        frozen.owner_access.0 = self.initial_owner_access(&inode);
-        (inode.links, inode.backref) = (2, Since(self.image_backref(directory)));
+        frozen.owner_access = self.initial_owner_access(&inode);
+        (inode.links, inode.backref) = (2, self.image_backref(directory));
         if let Some(quota) = self.quota_policy(directory) {
-            frozen.extra.0.get_or_insert_default().quota = Some(quota);
+            frozen.extra.get_or_insert_default().quota = Some(quota);
         }
-        let frozen = Since(Some(Box::new(frozen)));
+        let frozen = Some(Box::new(frozen));
         inode.body = Body::Directory(Directory { frozen, ..Directory::default() });
         let image = self.next_frozen();
         self.store.put_inode(image, inode);
@@ -167,15 +166,15 @@ impl Namespace {
     }
 
     fn next_frozen(&mut self) -> InodeId {
-        self.header.last_frozen.0 = self.last_frozen() + 1;
-        frozen_inode(self.header.last_frozen.0)
+        self.header.last_frozen = self.last_frozen() + 1;
+        frozen_inode(self.header.last_frozen)
     }
 
     /// The last sequence number assigned to a frozen inode. From protocol level `PACKED_SINCE` on,
     /// it is at least `PACKED_AFTER`. Only inodes numbered above that value can be charged for the
     /// smaller, packed form in memory accounting; see `tables/packed.rs`.
     fn last_frozen(&self) -> u64 {
-        self.header.last_frozen.0.max(if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 })
+        self.header.last_frozen.max(if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 })
     }
 
     /// Adds the entries that the image still lacks. `image_inode` is the image's inode, which the
@@ -274,7 +273,7 @@ impl Namespace {
         self.store.prefetch_chunks(&chunks);
         chunks.into_iter().for_each(|hash| self.add_reference(hash));
         if count > 0 {
-            self.header.last_frozen.0 = last + count as u64;
+            self.header.last_frozen = last + count as u64;
         }
         *budget -= count;
         count
@@ -312,7 +311,7 @@ impl Namespace {
         let partial = frozen.pending;
         let first = frozen.pending_slot;
         let ino = if partial == InodeId(0) { self.next_frozen() } else { partial };
-        inode.backref.0 = Backref::frozen_from(backing_ino, inode.links > 1);
+        inode.backref = Backref::frozen_from(backing_ino, inode.links > 1);
         inode.links = 1;
         let has_xattrs = inode.xattrs != XattrFlags::default();
         let mut blocks = 0;
@@ -424,12 +423,11 @@ struct Contribution {
 
 impl Contribution {
     fn of_file(inode: &Inode, blocks: u64) -> Contribution {
-        let has_links =
-            inode.backref.0.source().map_or(inode.links > 1, |(_, had_links)| had_links);
+        let has_links = inode.backref.source().map_or(inode.links > 1, |(_, had_links)| had_links);
         let hard_links = if has_links { HardLinks::Here } else { HardLinks::None };
         Contribution {
             totals: Totals {
-                blocks: blocks + u64::from(inode.metadata_blocks.0),
+                blocks: blocks + u64::from(inode.metadata_blocks),
                 ..totals_of_file(inode)
             },
             hard_links,
@@ -451,8 +449,8 @@ impl Contribution {
             levels,
             numbers,
             hard_links: frozen.hard_links,
-            has_quotas: inode.quota_policy().is_some() || frozen.has_quotas_below.0,
-            owner_access: frozen.owner_access.0,
+            has_quotas: inode.quota_policy().is_some() || frozen.has_quotas_below,
+            owner_access: frozen.owner_access,
         }
     }
 
@@ -469,11 +467,11 @@ impl Contribution {
         directory.links = directory.links.saturating_add(u32::from(self.is_directory));
         let Some(directory) = directory.directory_mut() else { return Ok(()) };
         (directory.cookie, directory.entries) = (cookie + self.numbers, directory.entries + 1);
-        if let Some(frozen) = &mut directory.frozen.0 {
+        if let Some(frozen) = &mut directory.frozen {
             frozen.levels = frozen.levels.max(self.levels);
             frozen.hard_links = frozen.hard_links.max(self.hard_links);
-            frozen.has_quotas_below.0 |= self.has_quotas;
-            frozen.owner_access.0 = frozen.owner_access.0 & self.owner_access;
+            frozen.has_quotas_below |= self.has_quotas;
+            frozen.owner_access = frozen.owner_access & self.owner_access;
             add_entry(&mut frozen.totals, self.totals);
         }
         put(Cookie(cookie));

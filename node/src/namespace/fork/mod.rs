@@ -21,7 +21,6 @@ mod usage;
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
-use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
 use dfs_proto::wire::internal::{CONFINED_ROOT, CONFINED_ROOT_SINCE};
@@ -101,12 +100,12 @@ impl Namespace {
     /// Returns the budget used for extended attributes.
     fn put_fork(&mut self, frozen: InodeId, ino: InodeId, parent: InodeId) -> usize {
         let Some(mut inode) = self.store.inode(frozen).map(Cow::into_owned) else { return 0 };
-        inode.backref = Since::default();
+        inode.backref = Default::default();
         let shared_directories = inode.links.saturating_sub(2);
         let mut shares_entries = false;
         let mut image = frozen;
         if let Some(directory) = inode.directory_mut() {
-            let state = directory.frozen.0.as_deref().cloned().unwrap_or_default();
+            let state = directory.frozen.as_deref().cloned().unwrap_or_default();
             // The new directory is identical to `frozen`, so cache `frozen` as its image in case it
             // is forked in turn. The exception is an image with hard links, which does not match
             // because forking turns those links into separate files.
@@ -119,8 +118,8 @@ impl Namespace {
                 (sharing.shared_entries, sharing.shared_directories) =
                     (directory.entries, shared_directories);
             }
-            (directory.parent, directory.frozen) = (parent, Since(None));
-            directory.sharing = Since(Some(Box::new(sharing)));
+            (directory.parent, directory.frozen) = (parent, None);
+            directory.sharing = Some(Box::new(sharing));
         }
         self.store.put_inode(ino, inode);
         self.store.change_refcounts(frozen, |frozen| {
@@ -161,7 +160,7 @@ impl Namespace {
             let number = inode.frozen().map_or(cached_id, |frozen| frozen.subtree_id);
             return Origin { number, had_links: self.store.has_intact_hard_links(ino) };
         }
-        match inode.backref.0.source() {
+        match inode.backref.source() {
             Some((InodeId(number), had_links)) => {
                 Origin { number, had_links: had_links && self.store.has_intact_hard_links(ino) }
             }

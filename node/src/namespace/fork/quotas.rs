@@ -9,7 +9,7 @@
 //! quota. If a directory below the source has a quota, forking into another quota fails, just as
 //! renaming the source there would.
 
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::quota::{Quota, QuotaPolicy, QuotaUsage};
 
@@ -62,7 +62,7 @@ impl Namespace {
 
     pub(super) fn has_quotas_below(&self, image: InodeId) -> bool {
         let frozen = self.store.directory(image).and_then(Inode::frozen);
-        frozen.is_some_and(|Frozen { has_quotas_below, .. }| has_quotas_below.0)
+        frozen.is_some_and(|Frozen { has_quotas_below, .. }| *has_quotas_below)
     }
 
     /// Whether this is a writable directory with a quota on itself or on a shared descendant.
@@ -89,8 +89,8 @@ impl Namespace {
         let is_nested = self.parent(ino).and_then(|parent| self.store.quota_of(parent)).is_some();
         let counted = self.usage_of_shared_entries(ino).0;
         self.store.change_sharing(ino, |sharing| {
-            sharing.is_quota_copied = Since(false);
-            sharing.quota.0 = (!is_nested).then(|| Box::new(OwnQuota { limits, counted, user }));
+            sharing.is_quota_copied = false;
+            sharing.quota = (!is_nested).then(|| Box::new(OwnQuota { limits, counted, user }));
         });
         if is_nested {
             self.on_quota_changed(ino);

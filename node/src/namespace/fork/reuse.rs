@@ -34,7 +34,7 @@ impl Namespace {
         let Some(previous) = self.store.newest_image(directory) else { return };
         // If an earlier log entry froze part of a file, finish that copy instead of reusing one.
         let pending = image.frozen().and_then(|frozen| self.store.inode(frozen.pending));
-        let pending = pending.and_then(|inode| inode.backref.0.source()).map(|(ino, _)| ino);
+        let pending = pending.and_then(|inode| inode.backref.source()).map(|(ino, _)| ino);
         for (name, ino) in entries {
             if let Some(entry) = self.store.entry(previous, name)
                 && pending != Some(*ino)
@@ -57,7 +57,7 @@ impl Namespace {
             return false;
         };
         !inode.is_directory()
-            && copy.backref.0.source() == Some((ino, false))
+            && copy.backref.source() == Some((ino, false))
             && *inode
                 == Inode {
                     links: 1,

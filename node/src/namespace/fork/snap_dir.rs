@@ -2,7 +2,7 @@
 //! demand, and is excluded from listings, forks and quotas.
 
 use dfs_proto::internal::XattrRequest;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, Cookie, FileKind, InodeId, SNAPSHOTS, Timestamp};
@@ -98,7 +98,7 @@ impl Namespace {
                 let mut inode = Inode::new(NewKind::Directory, ino, mode, uid, gid, now);
                 if let Some(directory) = inode.directory_mut() {
                     let sharing = Sharing { is_snap_dir: true, ..Sharing::default() };
-                    directory.sharing = Since(Some(Box::new(sharing)));
+                    directory.sharing = Some(Box::new(sharing));
                 }
                 self.store.put_inode(new, inode);
                 let mut cookie = Cookie(0);

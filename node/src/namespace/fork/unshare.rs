@@ -14,7 +14,6 @@
 use std::borrow::Cow;
 
 use dfs_proto::internal::REWRITES_SINCE;
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::internal::library::{Publish, StageFile};
@@ -38,7 +37,7 @@ impl Namespace {
     /// snapshot, `Unfinished`, `NoSpace`, or `Conflict` for a compaction, which is not worth
     /// unsharing for.
     pub(in crate::namespace) fn unshare_for(&mut self, op: &Op) -> Result<(), Status> {
-        if self.header.last_frozen.0 == 0 {
+        if self.header.last_frozen == 0 {
             return Ok(());
         }
         let mut budget = self.work_budget(UNSHARED_MAX);
@@ -55,11 +54,10 @@ impl Namespace {
             // Creating an existing name either opens the file or fails, and changes nothing.
             Op::Create { parent, name, .. } if self.child(*parent, name).is_some() => Ok(()),
             Op::Create { parent, name, .. }
-            | Op::StageFile(Needs(StageFile { parent, name, .. }))
+            | Op::StageFile(StageFile { parent, name, .. })
             | Op::Unlink { parent, name }
             | Op::Rmdir { parent, name } => self.unshare_entry(*parent, name, purpose, &mut budget),
-            Op::Link { ino, parent, name }
-            | Op::Publish(Needs(Publish { ino, parent, name, .. })) => {
+            Op::Link { ino, parent, name } | Op::Publish(Publish { ino, parent, name, .. }) => {
                 self.unshare_for_change(*ino, purpose, &mut budget)?;
                 self.unshare_entry(*parent, name, purpose, &mut budget)
             }
@@ -67,21 +65,21 @@ impl Namespace {
                 self.unshare_entry(*from_parent, from_name, purpose, &mut budget)?;
                 self.unshare_entry(*to_parent, to_name, purpose, &mut budget)
             }
-            Op::Fork(fork) => self.unshare_entry(fork.0.parent, &fork.0.name, purpose, &mut budget),
+            Op::Fork(fork) => self.unshare_entry(fork.parent, &fork.name, purpose, &mut budget),
             Op::RemoveTree(removed) => {
-                self.unshare_entry(removed.0.parent, &removed.0.name, purpose, &mut budget)
+                self.unshare_entry(removed.parent, &removed.name, purpose, &mut budget)
             }
             // Skip the read-only check of `unshare_for_change`: a snapshot's root needs its own
             // `.snap` directory so that the snapshot can be forked.
-            Op::OpenSnapshots(ino) if is_frozen(ino.0) => Err(Status::ReadOnly),
-            Op::OpenSnapshots(ino) => self.unshare(ino.0, purpose, &mut budget),
+            Op::OpenSnapshots(ino) if is_frozen(*ino) => Err(Status::ReadOnly),
+            Op::OpenSnapshots(ino) => self.unshare(*ino, purpose, &mut budget),
             Op::SetAttributes { ino, .. }
             | Op::Write { ino, .. }
-            | Op::WriteIf(Needs(WriteIf { ino, .. }))
+            | Op::WriteIf(WriteIf { ino, .. })
             | Op::Allocate { ino, .. }
             | Op::SetXattr { ino, .. }
             | Op::RemoveXattr { ino, .. }
-            | Op::SetQuota(Needs(SetQuota { ino, .. }))
+            | Op::SetQuota(SetQuota { ino, .. })
             | Op::Copy { to: ino, .. } => self.unshare_for_change(*ino, purpose, &mut budget),
             Op::Compact { ino, .. } if self.store.shared(*ino).is_some() => Err(Status::Conflict),
             Op::Compact { ino, .. } => self.unshare_for_change(*ino, purpose, &mut budget),
@@ -89,13 +87,13 @@ impl Namespace {
             Op::CompactFiles(_) => Ok(()),
             // Nothing to unshare: these operations require a write delegation, which is granted
             // only on unshared inodes.
-            Op::Commit(_) | Op::Batch(_) | Op::XattrBatch(_) => Ok(()),
+            Op::Commit(_) | Op::Batch(_) | Op::XattrBatch { .. } => Ok(()),
             Op::AcquireWrite { .. }
             | Op::AcquireWrites(_)
             | Op::ReturnWrite { .. }
             | Op::SetReservation { .. }
-            | Op::BeginSave(_)
-            | Op::StageTree(_)
+            | Op::BeginSave
+            | Op::StageTree
             | Op::MarkRead(_)
             | Op::ClaimStores(_)
             | Op::ReleaseStores(_)
@@ -114,7 +112,7 @@ impl Namespace {
         ino: InodeId,
         spent: &mut usize,
     ) -> bool {
-        if self.header.last_frozen.0 == 0 {
+        if self.header.last_frozen == 0 {
             return true;
         }
         let purpose = Purpose::Change;
@@ -296,7 +294,7 @@ impl Namespace {
                 return Err(Status::Unfinished);
             }
         }
-        (inode.links, inode.backref) = (1, Since::default());
+        (inode.links, inode.backref) = (1, Default::default());
         self.store.put_inode(ino, inode);
         *budget = budget.saturating_sub(self.copy_xattrs(frozen, ino));
         Ok(())

@@ -38,7 +38,7 @@ impl Namespace {
         {
             self.store.change_inode(image, |inode| {
                 if let Some(frozen) = inode.frozen_mut() {
-                    frozen.extra.0.get_or_insert_default().added_bytes += added;
+                    frozen.extra.get_or_insert_default().added_bytes += added;
                 }
             });
         }
@@ -57,8 +57,7 @@ impl Namespace {
                 .cached_totals(ino)
                 .or(self.cached_totals(image).filter(|_| self.is_unchanged_fork(ino))),
             image,
-            image_bytes: frozen
-                .map_or(Some(0), |frozen| Some(frozen.extra.0.as_ref()?.added_bytes)),
+            image_bytes: frozen.map_or(Some(0), |frozen| Some(frozen.extra.as_ref()?.added_bytes)),
             root_bytes: root.map_or(0, Inode::memory_bytes),
         }
     }

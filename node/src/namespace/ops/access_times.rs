@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::Since;
 use dfs_proto::types::{InodeId, Timestamp};
 use dfs_proto::wire::internal::access_times::{AccessUpdates, MarkedFiles, is_outdated};
 use dfs_proto::wire::namespace::OpReply;
@@ -37,8 +36,8 @@ impl Namespace {
         }
         if !files.is_empty() {
             let batch = MarkedFiles { index: self.applied(), time: now, files };
-            let Since(previous) = self.header.last_access_update;
-            self.header.last_access_update = Since(batch.index);
+            let previous = self.header.last_access_update;
+            self.header.last_access_update = batch.index;
             self.access_updates.push(previous, batch);
         }
         OpReply::Done
@@ -46,7 +45,7 @@ impl Namespace {
 
     /// The updates after the log index `known`, if there are any.
     pub(crate) fn access_updates(&self, known: u64) -> Option<AccessUpdates> {
-        let through = Some(self.header.last_access_update.0).filter(|last| *last > known)?;
+        let through = Some(self.header.last_access_update).filter(|last| *last > known)?;
         let batches = self.access_updates.after(
             known,
             SENT_BYTES_MAX / self.sessions().len().max(1),

@@ -15,7 +15,7 @@ use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, NodeId, SessionId, UploadId};
@@ -210,8 +210,8 @@ impl Namespace {
                     claimed_bytes += u64::from(claim.length);
                 }
                 (Some(chunk), _) if chunk.references as i64 + change == 0 => {
-                    freed += charge(chunk.charge(), chunk.replicas.0) + chunk.memory_bytes();
-                    freed_saving += charge(chunk.saving(), chunk.replicas.0);
+                    freed += charge(chunk.charge(), chunk.replicas) + chunk.memory_bytes();
+                    freed_saving += charge(chunk.saving(), chunk.replicas);
                     freed_bytes += u64::from(chunk.length).saturating_sub(chunk.saving());
                     record_growth -= chunk.memory_bytes() as i64;
                 }
@@ -221,11 +221,11 @@ impl Namespace {
                     let loses_saving = preallocated.contains(hash)
                         || receipts.iter().any(|node| !chunk.holders.contains(node));
                     let bytes = chunk.charge() + if loses_saving { chunk.saving() } else { 0 };
-                    let mut after = charge(bytes, chunk.replicas.0);
+                    let mut after = charge(bytes, chunk.replicas);
                     if claim.is_some() && change > 0 {
                         after = after.max(charge(bytes, replicas));
                     }
-                    let more = after - charge(chunk.charge(), chunk.replicas.0);
+                    let more = after - charge(chunk.charge(), chunk.replicas);
                     added += more;
                     claimed_bytes += if more > 0 { u64::from(chunk.length) } else { 0 };
                 }
@@ -280,7 +280,7 @@ impl Namespace {
             assert!(count >= 0, "chunk reference count underflow");
             if count > 0 {
                 let map = &self.header.map;
-                let before = old.map(|chunk| chunk.replicas.0);
+                let before = old.map(|chunk| chunk.replicas);
                 let replicas = match before {
                     Some(before) if change > 0 => before.or_more(wanted, map),
                     before => before.unwrap_or(wanted),
@@ -294,9 +294,9 @@ impl Namespace {
                         self.effects.push(Effect::WrongReplicas { is_weak: present < needed });
                     }
                 }
-                (record.references, record.replicas) = (count as u64, Since(replicas));
+                (record.references, record.replicas) = (count as u64, replicas);
                 record.set_holders(holders);
-                if old.is_none() && map.level.0 >= LOCALITY_SINCE {
+                if old.is_none() && map.level >= LOCALITY_SINCE {
                     record.set_local_holder(claim.and_then(|it| split_receipts(&it.receipts).1));
                 }
                 self.store.put_chunk(hash, Some(record));

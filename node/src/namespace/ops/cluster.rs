@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dfs_proto::cluster::map::{DATA_NODES_SINCE, Member, MemberState, RETIREMENT_SINCE};
 use dfs_proto::cluster::placement;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, SessionId};
@@ -68,14 +68,14 @@ impl Namespace {
         }
         self.header.lineage.push_back(self.header.map.cluster);
         self.header.applied += 1;
-        self.header.shutdown = Since(None);
+        self.header.shutdown = None;
         let survivor = survivor.with_default_zone(self.level());
         let map = &mut self.header.map;
         (map.cluster, map.epoch, map.voters, map.members) =
             (cluster, epoch, vec![survivor.id], vec![survivor]);
         map.awaited.clear();
-        if map.level.0 >= DATA_NODES_SINCE {
-            map.trees = Since(map.voters.clone());
+        if map.level >= DATA_NODES_SINCE {
+            map.metadata_nodes = map.voters.clone();
         }
         self.update_capacity();
         // The pending effects were meant for a leader of the old cluster.
@@ -102,9 +102,9 @@ impl Namespace {
         let has_data_nodes = self.level() >= DATA_NODES_SINCE;
         let metadata_nodes =
             metadata_nodes.into_iter().filter(|_| has_data_nodes).collect::<Vec<_>>();
-        if voters != self.header.map.voters || metadata_nodes != self.header.map.trees.0 {
+        if voters != self.header.map.voters || metadata_nodes != self.header.map.metadata_nodes {
             self.header.map.voters = voters;
-            self.header.map.trees = Since(metadata_nodes);
+            self.header.map.metadata_nodes = metadata_nodes;
             self.advance_epoch();
         }
     }
@@ -112,7 +112,7 @@ impl Namespace {
     /// The cluster's protocol level. It selects the encoding of the log and of Raft snapshots, and
     /// the rules for applying entries.
     pub fn level(&self) -> Level {
-        self.header.map.level.0
+        self.header.map.level
     }
 
     /// Raises the protocol level. Errors: `Conflict` if the membership changed after the leader
@@ -123,12 +123,12 @@ impl Namespace {
         }
         if self.level() < DATA_NODES_SINCE && raise.level >= DATA_NODES_SINCE {
             // Below protocol level `DATA_NODES_SINCE`, every member is a metadata node, so list
-            // them all in `map.trees`. The next Raft configuration change narrows the list.
+            // them all in `map.metadata_nodes`. The next Raft configuration change narrows the list.
             let members = self.header.map.members.iter();
-            self.header.map.trees = Since(members.map(|member| member.id).collect());
+            self.header.map.metadata_nodes = members.map(|member| member.id).collect();
         }
         let previous = self.level();
-        self.header.map.level = Since(raise.level);
+        self.header.map.level = raise.level;
         self.drop_images_without_quotas(previous);
         for member in &mut self.header.map.members {
             *member = member.clone().with_default_zone(raise.level);
@@ -143,7 +143,7 @@ impl Namespace {
     fn grow_placement_groups(&mut self) {
         if placement::lacks_groups(&self.header.map) {
             let Space { used, capacity, .. } = self.space();
-            self.header.map.has_many_groups = Since(used <= capacity / REGROUP_CAPACITY_DIVISOR);
+            self.header.map.has_many_groups = used <= capacity / REGROUP_CAPACITY_DIVISOR;
         }
     }
 
@@ -208,7 +208,7 @@ impl Namespace {
             Err(index) => members.insert(index, member.clone()),
         }
         self.header.died_while_leaving.remove(&member.id);
-        self.header.retired.0.retain(|node| *node != member.id);
+        self.header.retired.retain(|node| *node != member.id);
         self.header.map.awaited.retain(|address| *address != member.address);
         self.advance_epoch();
         // Do not rebalance after a mere restart, when repair has more urgent work.
@@ -252,9 +252,9 @@ impl Namespace {
             return Err(Status::Conflict);
         }
         if self.map().member(node).is_some() && !self.is_retired(node) {
-            self.header.retired.0.push_back(node);
-            if self.header.retired.0.len() > RETIRED_MAX {
-                self.drop_member(self.header.retired.0[0]);
+            self.header.retired.push_back(node);
+            if self.header.retired.len() > RETIRED_MAX {
+                self.drop_member(self.header.retired[0]);
             }
             self.advance_epoch();
         }
@@ -262,7 +262,7 @@ impl Namespace {
     }
 
     pub(crate) fn is_retired(&self, node: NodeId) -> bool {
-        self.header.retired.0.contains(&node)
+        self.header.retired.contains(&node)
     }
 
     /// Whether this node ID was recently removed from the cluster map.
@@ -298,7 +298,7 @@ impl Namespace {
     fn drop_member(&mut self, node: NodeId) {
         self.header.map.members.retain(|member| member.id != node);
         self.header.died_while_leaving.remove(&node);
-        self.header.retired.0.retain(|retired| *retired != node);
+        self.header.retired.retain(|retired| *retired != node);
         if self.header.removed_nodes.len() >= limits::ENDED_IDS_MAX {
             self.header.removed_nodes.pop_front();
         }

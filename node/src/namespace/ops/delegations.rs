@@ -3,7 +3,6 @@
 //! Both are replicated, so a new leader knows the delegation holders and never promises the same
 //! space twice.
 
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
@@ -60,7 +59,10 @@ impl Namespace {
         if self.store.writer(ino).is_none() && self.can_delegate_individually(session, ino) {
             self.unshare_and_grant(session, ino, &mut 0);
         }
-        Ok(OpReply::WriteRight { granted: self.store.writer(ino) == Some(session), attributes })
+        Ok(OpReply::WriteDelegation {
+            granted: self.store.writer(ino) == Some(session),
+            attributes,
+        })
     }
 
     fn unshare_and_grant(&mut self, session: SessionId, ino: InodeId, spent: &mut usize) {
@@ -137,7 +139,7 @@ impl Namespace {
             self.change_session(session, |session| session.reserved = bytes);
         }
         let (last_inode, block) = self.grant_inode_numbers(session, numbers);
-        Ok(OpReply::Reserved { bytes, last_inode, block: Since(block) })
+        Ok(OpReply::Reserved { bytes, last_inode, block })
     }
 
     /// Deducts a writeback commit from the reservation, and releases the write delegation if the
@@ -155,7 +157,7 @@ impl Namespace {
                 session.reserved = session.reserved.saturating_sub(added)
             });
         }
-        if writeback.returns_right {
+        if writeback.returns_delegation {
             self.store.put_writer(ino, None);
         }
     }

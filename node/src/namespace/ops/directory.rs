@@ -167,7 +167,7 @@ impl Namespace {
             new.kind.mode_and_group((inherited.mode, new.gid), (parent.mode, parent.gid));
         let mut inode = Inode::new(new.kind.clone(), at.parent, mode, new.uid, gid, now);
         inode.replicas = parent.replicas;
-        inode.metadata_blocks.0 = blocks;
+        inode.metadata_blocks = blocks;
         let ino = match new.ino {
             Some(ino) => ino,
             None => self.header.assign_inode()?,

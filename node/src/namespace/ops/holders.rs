@@ -10,7 +10,7 @@ use dfs_proto::cluster::map::{ClusterMap, DATA_NODES_SINCE, MemberState};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::internal::{displaced_target, order_with_local};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
 use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
@@ -78,7 +78,7 @@ impl PlacedChunk<'_> {
         };
         count_replicas(map, self.holders) < needed
             || is_target()
-            || map.level.0 >= ANY_SECOND_ZONE_SINCE && self.gains_zone_on(map, node)
+            || map.level >= ANY_SECOND_ZONE_SINCE && self.gains_zone_on(map, node)
     }
 }
 
@@ -188,7 +188,7 @@ impl Namespace {
     /// Whether the announcement only repeats the size of a compressed replica.
     pub(crate) fn is_repeated_size(&self, node: NodeId, copy: &SizedReplica) -> bool {
         self.store.chunk(&copy.hash).is_some_and(|chunk| {
-            let may_have_surplus = chunk.holders.len() > chunk.replicas.0.needed(self.map());
+            let may_have_surplus = chunk.holders.len() > chunk.replicas.needed(self.map());
             copy.size < copy.length
                 && copy.length == chunk.length
                 && self.knows_size_on(node, &copy.hash)
@@ -221,7 +221,7 @@ impl Namespace {
         let mut holders: Vec<NodeId> =
             chunk.holders.iter().copied().filter(|&holder| map.is_live(holder)).collect();
         let is_recorded = holders.contains(&node);
-        let needed = chunk.replicas.0.needed(map);
+        let needed = chunk.replicas.needed(map);
         let local = self.local_holder(hash);
         let mut shed = None;
         if !is_recorded {
@@ -276,14 +276,14 @@ impl Namespace {
         let mut verdicts = self.verdicts(node, items);
         let map = &self.header.map;
         let takes_chunks = map.member(node).is_some_and(|member| member.takes_chunks());
-        if map.level.0 >= DATA_NODES_SINCE && takes_chunks {
+        if map.level >= DATA_NODES_SINCE && takes_chunks {
             for ((hash, _), verdict) in items.iter().zip(&mut verdicts) {
                 if *verdict == Verdict::Pending
                     && self.is_replica_wanted(node, hash)
                     && let Some(chunk) = self.store.chunk(hash)
                     && !chunk.holders.contains(&node)
                 {
-                    *verdict = Verdict::Wanted(Needs(chunk.upload_id));
+                    *verdict = Verdict::Wanted(chunk.upload_id);
                 }
             }
         }
@@ -314,6 +314,6 @@ fn placed(hash: ChunkHash, record: &ChunkRecord) -> PlacedChunk<'_> {
         length: record.length,
         upload_id: record.upload_id,
         holders: &record.holders,
-        replicas: record.replicas.0,
+        replicas: record.replicas,
     }
 }

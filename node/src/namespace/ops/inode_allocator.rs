@@ -54,7 +54,7 @@ impl Header {
     /// Whether the cluster or a session may have allocated this inode number.
     pub(in crate::namespace) fn has_assigned(&self, ino: InodeId) -> bool {
         match ino.0 >> 32 {
-            _ if is_frozen(ino) => ino <= frozen_inode(self.last_frozen.0),
+            _ if is_frozen(ino) => ino <= frozen_inode(self.last_frozen),
             0 => ino.0 <= self.last_inode,
             range => range <= u64::from(self.last_range),
         }
@@ -101,7 +101,7 @@ impl Namespace {
             return nothing;
         };
         let mut last = *last_inode;
-        let mut blocks = blocks.0.clone();
+        let mut blocks = blocks.clone();
         let has_range = blocks.is_empty() && last.0 > 0;
         if wanted == 0 && last.0 == 0 && blocks.is_empty() {
             let Ok(range) = self.header.begin_range() else { return nothing };
@@ -120,7 +120,7 @@ impl Namespace {
         }
         let Ok(block) = self.header.take_block(wanted.min(BLOCK_MAX)) else { return nothing };
         blocks.push(block);
-        self.change_session(id, |session| (session.last_inode, session.blocks.0) = (last, blocks));
+        self.change_session(id, |session| (session.last_inode, session.blocks) = (last, blocks));
         (last, block)
     }
 
@@ -129,11 +129,11 @@ impl Namespace {
         let mut ranges = BTreeMap::new();
         let mut blocks = BTreeMap::new();
         for (_, Session { last_inode, blocks: session_blocks, .. }) in self.sessions() {
-            if session_blocks.0.is_empty() {
+            if session_blocks.is_empty() {
                 ranges.insert(last_inode.0 >> 32, *last_inode);
             }
             blocks.extend(
-                session_blocks.0.iter().map(|block| (block.last, block.after.max(*last_inode))),
+                session_blocks.iter().map(|block| (block.last, block.after.max(*last_inode))),
             );
         }
         let last = InodeId(self.header.last_inode);

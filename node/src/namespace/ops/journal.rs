@@ -8,7 +8,6 @@
 //! - every file with several hard links that it renames, replaces or unlinks.
 
 use dfs_proto::internal::XattrRequest;
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, SessionId, Timestamp};
 use dfs_proto::wire::batch::{
@@ -44,7 +43,7 @@ impl Namespace {
         let reserved = session_record.reserved;
         let mut numbers = SessionInodeNumbers {
             last: session_record.last_inode,
-            blocks: session_record.blocks.0.clone(),
+            blocks: session_record.blocks.clone(),
         };
         // The batch draws on the session's reservation, so count that space as free meanwhile.
         self.change_session(session, |session| session.reserved = 0);
@@ -78,7 +77,7 @@ impl Namespace {
         // If the batch carries file data and inline data is over its limit, report `NoSpace`. The
         // journal entries up to `last_applied` remain applied.
         let carries_data = |journal_entry: &JournalEntry| {
-            matches!(&journal_entry.change, Change::Name(Needs(NewName { content: Some(_), .. })))
+            matches!(&journal_entry.change, Change::Name(NewName { content: Some(_), .. }))
         };
         let usage = self.usage();
         if usage.inline_bytes > self.header.limits.inline_bytes_max
@@ -176,13 +175,13 @@ impl Namespace {
                 self.set_attributes(*ino, &set, at)?;
             }
             Change::ReturnWrite { ino } => _ = self.return_delegation(session, *ino)?,
-            Change::Name(Needs(new)) => {
+            Change::Name(new) => {
                 return self.link_or_rename(session, new, None, reserved, at);
             }
-            Change::StoredName(Needs(StoredName { name, chunk })) => {
+            Change::StoredName(StoredName { name, chunk }) => {
                 return self.link_or_rename(session, name, Some(chunk), reserved, at);
             }
-            Change::Undone(Needs(coalesced)) => self.apply_coalesced(coalesced, numbers)?,
+            Change::Undone(coalesced) => self.apply_coalesced(coalesced, numbers)?,
         }
         Ok(0)
     }
@@ -286,7 +285,7 @@ impl Namespace {
             chunks: chunk.cloned().into_iter().collect(),
             kill_privileges: *kill_privileges,
             written_at: *written_at,
-            returns_right: false,
+            returns_delegation: false,
         };
         let context = WriteContext {
             purpose: Purpose::Write,

@@ -1,6 +1,5 @@
 //! Keeps [`MountRisks`] up to date as mounts describe themselves and their sessions end.
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
@@ -14,7 +13,7 @@ use crate::namespace::tables::MountRisks;
 
 impl Namespace {
     pub(crate) fn mount_risks(&self) -> &MountRisks {
-        &self.header.mount_risks.0
+        &self.header.mount_risks
     }
 
     /// Whether the session has a write delegation or a store claim.
@@ -26,7 +25,7 @@ impl Namespace {
     /// The command with which the leader ends a session, even if its client renews it.
     pub(crate) fn abort_command(&self, session: SessionId) -> Command {
         if self.level() >= MOUNT_RISKS_SINCE {
-            Command::AbortSession(Needs(session))
+            Command::AbortSession(session)
         } else {
             Command::EndSession { session }
         }
@@ -61,7 +60,7 @@ impl Namespace {
 
     pub(super) fn change_mount_risks(&mut self, change: impl FnOnce(&mut MountRisks)) {
         if self.level() >= MOUNT_RISKS_SINCE {
-            change(&mut self.header.mount_risks.0);
+            change(&mut self.header.mount_risks);
         }
     }
 }

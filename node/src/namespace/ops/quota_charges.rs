@@ -10,7 +10,7 @@
 //! (keep it from being freed). The leader limits pinned subtrees separately; see
 //! [`Namespace::check_pinned_trees`] and `node/leader/uncounted/removed_trees.rs`.
 
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -51,7 +51,7 @@ impl Namespace {
     pub(super) fn check_metadata_quota(&self, ino: InodeId, bytes: usize) -> Result<(), Status> {
         let blocks = self.metadata_blocks(bytes);
         let beyond = |ino| {
-            blocks.saturating_sub(self.store.inode(ino).map_or(0, |inode| inode.metadata_blocks.0))
+            blocks.saturating_sub(self.store.inode(ino).map_or(0, |inode| inode.metadata_blocks))
         };
         match self.quota_around_snap_dir(ino).and_then(|_| self.parent(ino)) {
             // `.snap` is not charged, so limit its metadata to that of its parent, whose ACL it
@@ -86,7 +86,7 @@ impl Namespace {
     pub(in crate::namespace) fn charge_snapshot(&mut self, fork: &Fork, ino: InodeId) {
         if let Some(quota) = self.snapshot_quota(fork) {
             let charge = Box::new((quota, self.usage_of_link(ino)));
-            self.store.change_sharing(ino, |sharing| sharing.charge = Since(Some(charge)));
+            self.store.change_sharing(ino, |sharing| sharing.charge = Some(charge));
         }
     }
 
@@ -95,7 +95,7 @@ impl Namespace {
         if self.store.directory(ino).and_then(Inode::snapshot_charge).is_some()
             && !self.is_snap_dir(parent)
         {
-            self.store.change_sharing(ino, |sharing| sharing.charge = Since(None));
+            self.store.change_sharing(ino, |sharing| sharing.charge = None);
         }
     }
 }
@@ -119,8 +119,7 @@ impl Namespace {
         if let Some((quota, _)) = self.store.orphan_quota(ino)
             && self.is_uncharged_orphan(ino)
         {
-            self.store
-                .change_inode(ino, |inode| inode.backref.0 = Backref::removed_in(quota, true));
+            self.store.change_inode(ino, |inode| inode.backref = Backref::removed_in(quota, true));
         }
     }
 
@@ -153,8 +152,8 @@ impl Namespace {
         is_open: impl Fn(InodeId) -> bool,
     ) -> Result<(), Status> {
         let (quota, refusal) = match op {
-            Op::Fork(Needs(fork)) => (self.snapshot_quota(fork), Status::QuotaExceeded),
-            Op::RemoveTree(Needs(removal)) if removal.required_owner.is_some() => {
+            Op::Fork(fork) => (self.snapshot_quota(fork), Status::QuotaExceeded),
+            Op::RemoveTree(removal) if removal.required_owner.is_some() => {
                 (self.store.quota_of(removal.parent), Status::NotPermitted)
             }
             _ => return Ok(()),

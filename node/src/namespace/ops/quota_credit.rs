@@ -13,7 +13,6 @@
 //!
 //! Sessions of older releases request no credit. They get a fixed, large headroom instead.
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::namespace::OpReply;
@@ -95,7 +94,7 @@ impl Namespace {
         let old = self.store.credit(session, quota);
         let is_full = || self.store.credited_quotas(session).count() > SESSION_CREDITS_MAX;
         if matches!(quota, USES_CREDIT | SEVERAL_QUOTAS) || old.is_none() && is_full() {
-            return OpReply::Credit(Needs(QuotaUsage::ZERO));
+            return OpReply::Credit(QuotaUsage::ZERO);
         }
         let kept = old.unwrap_or_default().combine(keep, u64::min);
         let others = self.sum_headroom(quota, self.other_writers(quota, session), FIXED_HEADROOM);
@@ -104,7 +103,7 @@ impl Namespace {
         let granted = more.combine(left, |more, left| more.min(left / shares));
         let credit = Some(kept.saturating_add(granted));
         self.store.put_credit(session, quota, credit.filter(|credit| *credit != QuotaUsage::ZERO));
-        OpReply::Credit(Needs(granted))
+        OpReply::Credit(granted)
     }
 
     /// Runs `apply`, which applies buffered changes, and deducts them from the session's credit.

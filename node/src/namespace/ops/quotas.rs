@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{Fork, OpReply, RenameMode, Space, Totals};
@@ -272,7 +272,7 @@ impl Namespace {
         // The quota belongs to the user who set it last.
         let user = user.unwrap_or(0);
         let quota_state = limits.map(|limits| Box::new(OwnQuota { limits, counted, user }));
-        self.store.change_sharing(ino, |sharing| sharing.quota = Since(quota_state));
+        self.store.change_sharing(ino, |sharing| sharing.quota = quota_state);
         self.store.mark_quota_grown(ino);
         self.on_quota_changed(ino);
         self.store.change_inode(ino, |inode| {
@@ -288,7 +288,7 @@ impl Namespace {
         let Some(directory) = self.store.directory(ino).and_then(Inode::directory) else {
             return false;
         };
-        let shared = directory.sharing.0.as_ref().map_or(0, |sharing| sharing.shared_entries);
+        let shared = directory.sharing.as_ref().map_or(0, |sharing| sharing.shared_entries);
         shared == directory.entries
     }
 
@@ -300,7 +300,7 @@ impl Namespace {
             None => QuotaUsage::default(),
             Some(directory) if directory.entries == 0 => QuotaUsage::default(),
             Some(directory) => {
-                let base = directory.sharing.0.as_ref().map_or(InodeId(0), |sharing| sharing.base);
+                let base = directory.sharing.as_ref().map_or(InodeId(0), |sharing| sharing.base);
                 let frozen = self.store.directory(base).and_then(Inode::frozen);
                 let frozen = frozen.filter(|_| self.is_unchanged_fork(ino));
                 let totals = frozen.map(|Frozen { totals, .. }| *totals);
@@ -377,8 +377,7 @@ impl Namespace {
             && self.level() >= REMOVED_FILES_COUNT_SINCE
             && self.store.inode(ino).as_deref().is_some_and(is_removed)
         {
-            self.store
-                .change_inode(ino, |inode| inode.backref.0 = Backref::removed_in(quota, false));
+            self.store.change_inode(ino, |inode| inode.backref = Backref::removed_in(quota, false));
             self.store.update_delegation_quota(ino);
         }
     }

@@ -8,7 +8,6 @@
 
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE, Replicas};
-use dfs_proto::level::Since;
 use dfs_proto::posix::xattr::{XattrCondition, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
@@ -24,8 +23,8 @@ impl Namespace {
     /// The replication factor of this file, or of new files in this directory.
     pub fn replicas_of(&self, ino: InodeId) -> Replicas {
         // Skip the inode lookup as long as no directory has set a factor.
-        let inode = self.header.replicas_max.0.chosen().and_then(|_| self.store.inode(ino));
-        inode.map(|inode| inode.replicas.0).unwrap_or_default()
+        let inode = self.header.replicas_max.chosen().and_then(|_| self.store.inode(ino));
+        inode.map(|inode| inode.replicas).unwrap_or_default()
     }
 
     /// Sets the replication factor for new inodes in the directory. Errors: `NotDirectory`, or
@@ -38,7 +37,7 @@ impl Namespace {
         now: Timestamp,
     ) -> Result<(), Status> {
         let inode = self.store.inode(ino).ok_or(Status::Stale)?;
-        match inode.replicas.0.chosen() {
+        match inode.replicas.chosen() {
             _ if !inode.is_directory() => return Err(Status::NotDirectory),
             Some(_) if condition.create => return Err(Status::Exists),
             None if condition.replace => return Err(Status::NoData),
@@ -50,9 +49,9 @@ impl Namespace {
         if replicas.wanted(self.map()) > self.map().replicas.into() && more > self.spare() {
             return Err(Status::NoSpace);
         }
-        self.header.replicas_max = Since(self.header.replicas_max.0.max(replicas));
+        self.header.replicas_max = self.header.replicas_max.max(replicas);
         self.store.update_inode(ino, |inode| {
-            (inode.replicas, inode.ctime) = (Since(replicas), now.into());
+            (inode.replicas, inode.ctime) = (replicas, now.into());
             inode.version += 1;
         });
         Ok(())
@@ -90,6 +89,6 @@ impl Namespace {
     }
 
     fn replicas_reserved(&self) -> Replicas {
-        Replicas::default().or_more(self.header.replicas_max.0, self.map())
+        Replicas::default().or_more(self.header.replicas_max, self.map())
     }
 }

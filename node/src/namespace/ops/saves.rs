@@ -1,6 +1,5 @@
 //! The replicated state of automatic saves, and which operations make a save out of date.
 
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, Name, ROOT, Replicas, SessionId, Timestamp};
@@ -15,12 +14,12 @@ use crate::namespace::tables::Inode;
 
 impl Namespace {
     pub(crate) fn saves(&self) -> &SavesState {
-        &self.header.saves.0
+        &self.header.saves
     }
 
     /// The log index of the last change to the files. Tracked only while there is a saver.
     pub(crate) fn last_change(&self) -> u64 {
-        self.header.last_change.0
+        self.header.last_change
     }
 
     /// Whether the cluster has a saver, and files that a restore would not bring back.
@@ -56,13 +55,13 @@ impl Namespace {
         // A cluster that is in use stays open, because a closed one has nothing worth keeping.
         let is_unused = self.sessions().len() == 0 && self.usage().inodes == 1;
         let is_closed = next.is_closed && (self.saves().is_closed || is_unused);
-        self.header.saves = Since(SavesState { is_closed, ..next.clone() });
+        self.header.saves = SavesState { is_closed, ..next.clone() };
         Ok(OpReply::Done)
     }
 
     /// The temporary snapshot and the pin file of each session that saves.
     pub(crate) fn save_snapshots(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
-        let all = self.header.save_snapshots.0.iter().copied();
+        let all = self.header.save_snapshots.iter().copied();
         all.filter(|(session, root)| self.session(*session).is_some() && self.exists(*root))
     }
 
@@ -86,9 +85,9 @@ impl Namespace {
         if existing.is_none() {
             let mut inode = Inode::new(NewKind::File, ROOT, 0o600, 0, 0, now);
             // A chunk keeps the highest replica count of any file that has referred to it.
-            (inode.links, inode.replicas) = (0, Since(Replicas::parse(b"1")?));
+            (inode.links, inode.replicas) = (0, Replicas::parse(b"1")?);
             self.store.put_inode(ino, inode);
-            self.header.save_snapshots.0.insert((session, ino));
+            self.header.save_snapshots.insert((session, ino));
         }
         let attributes = self.attributes(ino)?;
         Ok(OpReply::Entry { attributes, created: existing.is_none(), write_granted: false })
@@ -103,14 +102,14 @@ impl Namespace {
         reply: &OpReply,
         now: Timestamp,
     ) {
-        if let (Op::Fork(Needs(fork)), OpReply::Entry { attributes, .. }) = (op, reply)
+        if let (Op::Fork(fork), OpReply::Entry { attributes, .. }) = (op, reply)
             && self.level() >= COPIES_SINCE
             && self.is_part_of_saving(op)
             && self.session(session).is_some_and(|record| !record.is_caching)
         {
             let kept =
                 self.save_snapshots().filter(|it| it.0 != session || !self.is_directory(it.1));
-            self.header.save_snapshots = Since(kept.chain([(session, attributes.ino)]).collect());
+            self.header.save_snapshots = kept.chain([(session, attributes.ino)]).collect();
             let removal =
                 RemoveTree { parent: fork.parent, name: fork.name.clone(), required_owner: None };
             // Otherwise this may be a user's snapshot. An older `dfs save` unlinks its own.
@@ -131,12 +130,12 @@ impl Namespace {
             self.level() < COPIES_SINCE || name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes())
         };
         match op {
-            Op::OpenSnapshots(_) | Op::Measure(_) | Op::BeginSave(_) => true,
+            Op::OpenSnapshots(_) | Op::Measure(_) | Op::BeginSave => true,
             Op::Write { ino, .. } | Op::SetAttributes { ino, .. } => {
                 self.is_save_snapshot(*ino) && self.is_orphan(*ino)
             }
-            Op::Fork(Needs(fork)) => self.is_snap_dir(fork.parent) && is_temporary(&fork.name),
-            Op::RemoveTree(Needs(removed)) => {
+            Op::Fork(fork) => self.is_snap_dir(fork.parent) && is_temporary(&fork.name),
+            Op::RemoveTree(removed) => {
                 self.is_snap_dir(removed.parent) && is_temporary(&removed.name)
             }
             Op::Rmdir { name, .. } => *name == Name::snapshots(),
@@ -160,7 +159,7 @@ impl Namespace {
             | Op::ReleaseStores(_)
             | Op::CompactFiles(_)
             | Op::Compact { .. } => false,
-            Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
+            Op::Batch(batch) | Op::XattrBatch { batch, .. } => {
                 batch.steps.iter().any(|step| !matches!(step.change, Change::ReturnWrite { .. }))
             }
             _ => !op.is_nothing() && !self.is_part_of_saving(op),

@@ -11,7 +11,6 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, RequestNumber, SessionId, UploadId};
@@ -57,7 +56,7 @@ impl Namespace {
                     reserved: 0,
                     last_inode,
                     last_step: 0,
-                    blocks: Since::default(),
+                    blocks: Default::default(),
                 }
             }
         };
@@ -75,7 +74,7 @@ impl Namespace {
     /// Whether the client opens a new session if it loses this one. That is in the log, because a
     /// client that has exited cannot tell a new leader.
     pub(crate) fn is_reconnecting(&self, id: SessionId) -> bool {
-        self.header.reconnecting.0.contains(&id)
+        self.header.reconnecting.contains(&id)
     }
 
     pub(in crate::namespace) fn set_reconnecting(
@@ -83,7 +82,7 @@ impl Namespace {
         id: SessionId,
     ) -> Result<OpReply, Status> {
         self.store.session(id).ok_or(Status::SessionGone)?;
-        self.header.reconnecting.0.insert(id);
+        self.header.reconnecting.insert(id);
         Ok(OpReply::Done)
     }
 
@@ -128,8 +127,8 @@ impl Namespace {
         self.release_credit(id);
         self.drop_store_claims(id);
         self.clear_revocations(id);
-        self.header.revoke_delays.0.remove(&id);
-        self.header.reconnecting.0.remove(&id);
+        self.header.revoke_delays.remove(&id);
+        self.header.reconnecting.remove(&id);
         self.store.put_session(id, None);
         self.drop_locks(id);
 

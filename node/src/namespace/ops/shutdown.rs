@@ -1,6 +1,5 @@
 //! The shutdown of the whole cluster, which takes two log entries.
 
-use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -13,15 +12,15 @@ impl Namespace {
         next: Shutdown,
     ) -> Result<OpReply, Status> {
         let current = self.shutdown().unwrap_or(next);
-        self.header.shutdown = Since(Some(Shutdown {
+        self.header.shutdown = Some(Shutdown {
             step: current.step.max(next.step),
             is_requested: current.is_requested || next.is_requested,
-        }));
+        });
         Ok(OpReply::Done)
     }
 
     pub(crate) fn shutdown(&self) -> Option<Shutdown> {
-        self.header.shutdown.0
+        self.header.shutdown
     }
 
     /// Whether the operation comes too late. Sessions may still flush their buffered changes,
@@ -30,10 +29,10 @@ impl Namespace {
         let is_flush = match op {
             Op::Commit(commits) => commits.iter().all(|commit| self.writer(commit.ino).is_some()),
             Op::Write { ino, .. } => self.store_claimants(*ino).next().is_some(),
-            Op::WriteIf(write) => self.store_claimants(write.0.ino).next().is_some(),
+            Op::WriteIf(write) => self.store_claimants(write.ino).next().is_some(),
             Op::Batch(_)
             | Op::ReleaseStores(_)
-            | Op::XattrBatch(_)
+            | Op::XattrBatch { .. }
             | Op::Compact { .. }
             | Op::CompactFiles(_)
             | Op::ReturnWrite { .. } => true,

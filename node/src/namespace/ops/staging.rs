@@ -1,7 +1,6 @@
 //! Atomic writes. As with `O_TMPFILE`, their data is staged in an orphan that the writer has open,
 //! so no listing shows it, and garbage collection frees it if the writer disappears.
 
-use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::internal::library::{Publish, StageFile, staged_tree_name};
@@ -23,11 +22,11 @@ impl Namespace {
     /// The session that staged the inode, unless that has been published. This is in the log,
     /// because a silent client cannot tell a new leader.
     pub(crate) fn staged_by(&self, ino: InodeId) -> Option<SessionId> {
-        self.header.staged.0.get(&ino).copied()
+        self.header.staged.get(&ino).copied()
     }
 
     pub(crate) fn has_staged(&self, session: SessionId) -> bool {
-        self.header.staged.0.values().any(|writer| *writer == session)
+        self.header.staged.values().any(|writer| *writer == session)
     }
 
     /// The entry that a staged file would replace.
@@ -64,7 +63,7 @@ impl Namespace {
         let blocks = self.metadata_blocks(inherited.record_bytes());
         self.check_quota(new.parent, QuotaUsage { names: 1, blocks: blocks.into() })?;
         let mut inode = Inode::new(NewKind::File, new.parent, inherited.mode, uid, gid, now);
-        (inode.links, inode.replicas, inode.metadata_blocks.0) = (0, parent.replicas, blocks);
+        (inode.links, inode.replicas, inode.metadata_blocks) = (0, parent.replicas, blocks);
         let ino = self.header.assign_inode()?;
         self.store.put_inode(ino, inode);
         self.store_inherited(ino, &inherited);
@@ -74,8 +73,8 @@ impl Namespace {
     }
 
     fn finish_staging(&mut self, session: SessionId, ino: InodeId) -> Result<OpReply, Status> {
-        if self.level() >= PATIENCE_SINCE && self.header.staged.0.len() < STAGED_MAX {
-            self.header.staged.0.insert(ino, session);
+        if self.level() >= PATIENCE_SINCE && self.header.staged.len() < STAGED_MAX {
+            self.header.staged.insert(ino, session);
         }
 
         Ok(OpReply::Entry {
@@ -109,14 +108,14 @@ impl Namespace {
         }
         self.store.change_inode(ino, |inode| {
             inode.version += 1;
-            (inode.links, inode.ctime, inode.backref) = (1, now.into(), Since::default());
+            (inode.links, inode.ctime, inode.backref) = (1, now.into(), Default::default());
         });
         let added = DirectoryChange { entries: 1, subdirectories: 0 };
         let next = self.update_directory(parent, added, now);
         let cookie = renamed_cookie(old.map(|old| old.cookie), None, next);
         self.store.put_entry(parent, name.as_bytes(), Some(Entry { ino, cookie }));
         self.charge_link(parent, ino);
-        self.header.staged.0.remove(&ino);
+        self.header.staged.remove(&ino);
         self.store.update_delegation_quota(ino);
         Ok(OpReply::Done)
     }

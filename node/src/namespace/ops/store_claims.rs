@@ -13,20 +13,20 @@ const STORE_CLAIMS_MAX: usize = 4096;
 
 impl Namespace {
     pub(crate) fn store_claims(&self) -> impl Iterator<Item = (InodeId, SessionId)> {
-        self.header.store_claims.0.keys().copied()
+        self.header.store_claims.keys().copied()
     }
 
     pub(crate) fn store_claimants(&self, ino: InodeId) -> impl Iterator<Item = SessionId> {
         let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
-        self.header.store_claims.0.range(all).map(|((_, session), _)| *session)
+        self.header.store_claims.range(all).map(|((_, session), _)| *session)
     }
 
     pub(crate) fn has_store_claim(&self, session: SessionId, ino: InodeId) -> bool {
-        self.header.store_claims.0.contains_key(&(ino, session))
+        self.header.store_claims.contains_key(&(ino, session))
     }
 
     pub(crate) fn store_claim_number(&self, session: SessionId, ino: InodeId) -> Option<u64> {
-        self.header.store_claims.0.get(&(ino, session)).copied()
+        self.header.store_claims.get(&(ino, session)).copied()
     }
 
     pub(crate) fn is_claimed_by_other(&self, session: SessionId, ino: InodeId) -> bool {
@@ -35,7 +35,7 @@ impl Namespace {
 
     /// The leader holds back the claims of all other sessions until this one has released its own.
     pub fn exclusive_claimant(&self, ino: InodeId) -> Option<SessionId> {
-        self.store_claimants(ino).next().filter(|_| self.header.exclusive_claims.0.contains(&ino))
+        self.store_claimants(ino).next().filter(|_| self.header.exclusive_claims.contains(&ino))
     }
 
     /// Whether the session may have changes to the inode that are not in the log.
@@ -50,18 +50,18 @@ impl Namespace {
         StoreClaim { ino, number }: StoreClaim,
     ) -> Result<OpReply, Status> {
         self.file(ino)?;
-        let is_full = self.header.store_claims.0.len() >= STORE_CLAIMS_MAX;
+        let is_full = self.header.store_claims.len() >= STORE_CLAIMS_MAX;
         if is_full && !self.has_store_claim(session, ino) {
             return Err(Status::Busy);
         }
 
-        let latest = self.header.store_claims.0.entry((ino, session)).or_default();
+        let latest = self.header.store_claims.entry((ino, session)).or_default();
         *latest = number.max(*latest);
 
         let is_sole_writer =
             self.writer(ino) == Some(session) && !self.is_claimed_by_other(session, ino);
         if is_sole_writer && self.level() >= EXCLUSIVE_CLAIMS_SINCE {
-            self.header.exclusive_claims.0.insert(ino);
+            self.header.exclusive_claims.insert(ino);
         }
         Ok(OpReply::Done)
     }
@@ -80,9 +80,9 @@ impl Namespace {
 
     /// Returns whether the session had the claim.
     pub(super) fn drop_store_claim(&mut self, session: SessionId, ino: InodeId) -> bool {
-        let had_claim = self.header.store_claims.0.remove(&(ino, session)).is_some();
+        let had_claim = self.header.store_claims.remove(&(ino, session)).is_some();
         if had_claim {
-            self.header.exclusive_claims.0.remove(&ino);
+            self.header.exclusive_claims.remove(&ino);
         }
         had_claim
     }

@@ -27,7 +27,7 @@ impl Namespace {
     /// The session's `revoke_after`, if its user has set one. It is in the log, because a silent
     /// client cannot tell a new leader.
     pub(crate) fn revoke_delay(&self, session: SessionId) -> Option<Duration> {
-        let millis = self.header.revoke_delays.0.get(&session)?;
+        let millis = self.header.revoke_delays.get(&session)?;
         Some(Duration::from_millis((*millis).into()))
     }
 
@@ -37,7 +37,7 @@ impl Namespace {
         millis: u32,
     ) -> Result<OpReply, Status> {
         self.store.session(session).ok_or(Status::SessionGone)?;
-        self.header.revoke_delays.0.insert(session, millis);
+        self.header.revoke_delays.insert(session, millis);
         Ok(OpReply::Done)
     }
 
@@ -106,7 +106,7 @@ impl Namespace {
     pub(in crate::namespace) fn suspension_blocks_op(&self, session: SessionId, op: &Op) -> bool {
         match op {
             // These are checked for each file and journal entry.
-            Op::Commit(_) | Op::Batch(_) | Op::XattrBatch(_) => false,
+            Op::Commit(_) | Op::Batch(_) | Op::XattrBatch { .. } => false,
             Op::Compact { ino, .. } | Op::ReturnWrite { ino } => {
                 self.store.is_revoked(session, *ino)
             }

@@ -3,7 +3,6 @@
 //! Each directory caches its totals until something below it changes. The first request scans the
 //! subtree, a bounded part per log entry. Later requests visit only the changed directories.
 
-use dfs_proto::level::Since;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::internal::owner_access::{OWNER_ACCESS_SINCE, OwnerAccess};
@@ -88,12 +87,12 @@ impl Namespace {
     fn cached_summary(&self, ino: InodeId) -> Option<(Totals, OwnerAccess)> {
         let inode = self.store.directory(ino)?;
         if let Some(frozen) = inode.frozen() {
-            return frozen.is_finished.then_some((frozen.totals, frozen.owner_access.0));
+            return frozen.is_finished.then_some((frozen.totals, frozen.owner_access));
         }
         let directory = inode.directory()?;
         let sharing = inode.sharing()?;
         if let Some(sums) = &sharing.sums {
-            return sums.is_finished.then_some((sums.totals, sums.owner_access.0));
+            return sums.is_finished.then_some((sums.totals, sums.owner_access));
         }
         // An unchanged directory in a fork (copy-on-write clone) has the same totals as the
         // immutable image that backs it. This shortcut does not work for the fork's source, which
@@ -101,7 +100,7 @@ impl Namespace {
         let frozen = self.store.directory(sharing.base).and_then(Inode::frozen)?;
         let is_unchanged =
             sharing.subtree_id == frozen.subtree_id && sharing.shared_entries == directory.entries;
-        is_unchanged.then_some((frozen.totals, frozen.owner_access.0))
+        is_unchanged.then_some((frozen.totals, frozen.owner_access))
     }
 
     fn measure_directory(
@@ -126,7 +125,7 @@ impl Namespace {
         let begun = inode.sharing().and_then(|sharing| sharing.sums.as_deref());
         let mut sums = begun.cloned().unwrap_or_else(|| {
             let totals = Totals { owner: Some(inode.uid), ..Totals::default() };
-            let owner_access = Since(self.initial_owner_access(&inode));
+            let owner_access = self.initial_owner_access(&inode);
             Sums { totals, owner_access, ..Sums::default() }
         });
         let outcome = self.count_entries(ino, &mut sums, depth, budget);
@@ -188,7 +187,7 @@ impl Namespace {
                         access = self.cached_owner_access(backing_ino);
                     }
                     add_entry(&mut sums.totals, added);
-                    sums.owner_access.0 = sums.owner_access.0 & access;
+                    sums.owner_access = sums.owner_access & access;
                     *budget = budget.saturating_sub(1);
                 }
                 sums.last = name.to_vec();

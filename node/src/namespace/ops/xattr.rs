@@ -31,7 +31,7 @@ impl Namespace {
         let name = request.name.as_bytes();
         let exists = self.store.xattr(ino, name).is_some();
         if self.is_replicas_attribute(request.name)
-            && (request.value.is_some() || inode.replicas.0.chosen().is_some())
+            && (request.value.is_some() || inode.replicas.chosen().is_some())
         {
             let replicas = request.value.map_or(Ok(Replicas::default()), Replicas::parse)?;
             self.set_replicas(ino, replicas, request.condition, now)?;
@@ -199,7 +199,7 @@ impl Namespace {
         self.store.update_inode(ino, |inode| {
             inode.version += 1;
             inode.ctime = now.into();
-            inode.metadata_blocks.0 = blocks;
+            inode.metadata_blocks = blocks;
             inode.mode = mode;
         });
     }

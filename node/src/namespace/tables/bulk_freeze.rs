@@ -65,7 +65,7 @@ impl Store {
         }
         let has_links = source_inode.links > 1;
         let mut inode = Inode { links: 1, ..source_inode.into_owned() };
-        inode.backref.0 = Backref::frozen_from(source, has_links);
+        inode.backref = Backref::frozen_from(source, has_links);
         let file = PackedFile::of(ino, &inode)?;
         let mut chunk = None;
         if blocks > 0 {

@@ -8,7 +8,6 @@
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::compression::{is_compressed_size, saving};
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
 use serde::{Deserialize, Serialize};
@@ -35,14 +34,14 @@ pub struct ChunkRecord {
     pub holders: Box<[NodeId]>,
     /// The highest replication factor of any file that has referred to the chunk. It never
     /// decreases.
-    pub replicas: Since<16, Replicas>,
+    pub replicas: Replicas,
     /// The largest compressed replica that a holder has reported. Until one has, this is 0, or 1 if
     /// the holders should compress the chunk.
-    compressed_size: Since<25, u16>,
+    compressed_size: u16,
     /// One bit for each of `holders`, set if it has reported a compressed replica.
-    compressed_on: Since<25, u8>,
+    compressed_on: u8,
     /// Likewise, set for the holder on the machine that wrote the chunk, if it replaces a target.
-    local_on: Since<27, u8>,
+    local_on: u8,
 }
 
 impl ChunkRecord {
@@ -53,28 +52,28 @@ impl ChunkRecord {
             length,
             references: 0,
             holders: Box::default(),
-            replicas: Since(replicas),
-            compressed_size: Since(0),
-            compressed_on: Since(0),
-            local_on: Since(0),
+            replicas,
+            compressed_size: 0,
+            compressed_on: 0,
+            local_on: 0,
         }
     }
 
     pub fn set_holders(&mut self, holders: Vec<NodeId>) {
-        let compressed_on = self.compressed_on.0;
+        let compressed_on = self.compressed_on;
         let kept = holders.iter().filter(|node| compressed_on & bit(&self.holders, **node) != 0);
-        self.compressed_on.0 = kept.map(|node| bit(&holders, *node)).fold(0, |all, bit| all | bit);
+        self.compressed_on = kept.map(|node| bit(&holders, *node)).fold(0, |all, bit| all | bit);
         let local = self.local_holder();
         self.holders = holders.into();
         self.set_local_holder(local);
     }
 
     pub fn local_holder(&self) -> Option<NodeId> {
-        self.holders.get(self.local_on.0.checked_ilog2()? as usize).copied()
+        self.holders.get(self.local_on.checked_ilog2()? as usize).copied()
     }
 
     pub fn set_local_holder(&mut self, node: Option<NodeId>) {
-        self.local_on.0 = node.map_or(0, |node| bit(&self.holders, node));
+        self.local_on = node.map_or(0, |node| bit(&self.holders, node));
     }
 
     /// Records the size of a holder's replica, which is the chunk's length if it is not compressed.
@@ -82,49 +81,49 @@ impl ChunkRecord {
         let bit = bit(&self.holders, node);
         if bit != 0 && is_compressed_size(size as usize, self.length as usize) {
             let units = size.div_ceil(SIZE_UNIT).try_into().unwrap_or(NEVER_DISCOUNTED);
-            self.compressed_size.0 = self.compressed_size.0.max(units);
-            self.compressed_on.0 |= bit;
+            self.compressed_size = self.compressed_size.max(units);
+            self.compressed_on |= bit;
         } else {
-            self.compressed_on.0 &= !bit;
+            self.compressed_on &= !bit;
         }
     }
 
     /// Whether a report of a compressed replica on this node would tell nothing new.
     pub fn knows_size_on(&self, node: NodeId) -> bool {
         let bit = bit(&self.holders, node);
-        self.compressed_on.0 & bit != 0 || bit != 0 && self.compressed_size.0 == NEVER_DISCOUNTED
+        self.compressed_on & bit != 0 || bit != 0 && self.compressed_size == NEVER_DISCOUNTED
     }
 
     pub fn request_compression(&mut self) {
-        self.compressed_size.0 = self.compressed_size.0.max(1);
+        self.compressed_size = self.compressed_size.max(1);
     }
 
     /// Whether a holder has compressed the chunk, or all were asked to.
     pub fn should_be_compressed(&self) -> bool {
-        !matches!(self.compressed_size.0, 0 | NEVER_DISCOUNTED)
+        !matches!(self.compressed_size, 0 | NEVER_DISCOUNTED)
     }
 
     /// Charges the full length until [`Self::forget_sizes`], so that any data can replace it.
     pub fn charge_in_full(&mut self) {
-        self.compressed_size.0 = NEVER_DISCOUNTED;
+        self.compressed_size = NEVER_DISCOUNTED;
     }
 
     pub fn is_charged_in_full(&self) -> bool {
-        self.compressed_size.0 == NEVER_DISCOUNTED
+        self.compressed_size == NEVER_DISCOUNTED
     }
 
     /// Waits for new reports from all holders, as after a commit.
     pub fn forget_sizes(&mut self) {
-        (self.compressed_size.0, self.compressed_on.0) = (0, 0);
+        (self.compressed_size, self.compressed_on) = (0, 0);
     }
 
     /// By how much compression reduces the charge for one replica.
     pub fn saving(&self) -> u64 {
-        let is_known = self.compressed_on.0.count_ones() as usize >= self.holders.len();
+        let is_known = self.compressed_on.count_ones() as usize >= self.holders.len();
         if !self.should_be_compressed() || !is_known {
             return 0;
         }
-        saving(u64::from(self.compressed_size.0) * u64::from(SIZE_UNIT), self.length.into())
+        saving(u64::from(self.compressed_size) * u64::from(SIZE_UNIT), self.length.into())
     }
 
     /// The memory charged for one replica.
@@ -138,11 +137,11 @@ impl ChunkRecord {
             .word(self.upload_id.session.0)
             .word(self.upload_id.counter);
         // Older levels hash only the length.
-        let sizes = u64::from(self.local_on.0) << 56
-            | u64::from(self.compressed_on.0) << 48
-            | u64::from(self.compressed_size.0) << 32
+        let sizes = u64::from(self.local_on) << 56
+            | u64::from(self.compressed_on) << 48
+            | u64::from(self.compressed_size) << 32
             | u64::from(self.length);
-        let digest = digest.word(sizes).word(self.references).replicas(self.replicas.0);
+        let digest = digest.word(sizes).word(self.references).replicas(self.replicas);
         self.holders.iter().fold(digest, |digest, node| digest.word(node.0)).end()
     }
 

@@ -77,7 +77,7 @@ impl HolderIndex {
             held.chunks += 1;
             held.bytes += charge;
             self.bytes += charge;
-            held.unreplicated += u64::from(record.replicas.0.chosen() == Some(1));
+            held.unreplicated += u64::from(record.replicas.chosen() == Some(1));
         }
     }
 
@@ -89,7 +89,7 @@ impl HolderIndex {
             held.chunks -= 1;
             held.bytes -= charge;
             self.bytes -= charge;
-            held.unreplicated -= u64::from(record.replicas.0.chosen() == Some(1));
+            held.unreplicated -= u64::from(record.replicas.chosen() == Some(1));
             if held.chunks == 0 {
                 self.by_node.remove(holder);
             }

@@ -8,7 +8,6 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
@@ -88,11 +87,11 @@ pub struct Inode {
     /// Summary of its extended attributes.
     pub xattrs: XattrFlags,
     pub body: Body,
-    pub backref: Since<16, Backref>,
+    pub backref: Backref,
     /// Replication factor. It can be changed only on directories.
-    pub replicas: Since<16, Replicas>,
+    pub replicas: Replicas,
     /// The 512-byte blocks that quotas count for extended attributes and the symlink target.
-    pub metadata_blocks: Since<24, u16>,
+    pub metadata_blocks: u16,
 }
 
 /// A tagged back pointer, whose meaning depends on the inode:
@@ -205,8 +204,8 @@ pub struct Directory {
     /// Number of entries, excluding `.snap`.
     pub entries: u64,
     /// Present only if the directory takes part in a fork, or has a quota or cached totals.
-    pub sharing: Since<16, Option<Box<Sharing>>>,
-    pub frozen: Since<16, Option<Box<Frozen>>>,
+    pub sharing: Option<Box<Sharing>>,
+    pub frozen: Option<Box<Frozen>>,
     /// Cache of the enclosing quota. See `tables/quotas.rs`.
     #[serde(skip)]
     pub cached_quota: CachedQuota,
@@ -239,11 +238,11 @@ pub struct Sharing {
     pub sums: Option<Box<Sums>>,
     /// See [`Frozen::subtree_id`]. 0 if the subtree has changed since it was last frozen.
     pub subtree_id: u64,
-    pub quota: Since<16, Option<Box<OwnQuota>>>,
+    pub quota: Option<Box<OwnQuota>>,
     /// For a snapshot that counts against a quota: the quota and the usage.
-    pub charge: Since<24, Option<Box<(InodeId, QuotaUsage)>>>,
+    pub charge: Option<Box<(InodeId, QuotaUsage)>>,
     /// Whether `quota` was copied from the source and is not enforced. See `fork/quotas.rs`.
-    pub is_quota_copied: Since<24, bool>,
+    pub is_quota_copied: bool,
 }
 
 impl Sharing {
@@ -251,9 +250,9 @@ impl Sharing {
     /// them yet.
     pub fn copy_quota(&mut self, policy: Option<QuotaPolicy>) {
         let counted = QuotaUsage::default();
-        self.quota.0 =
+        self.quota =
             policy.map(|QuotaPolicy { limits, user }| Box::new(OwnQuota { limits, counted, user }));
-        self.is_quota_copied = Since(policy.is_some());
+        self.is_quota_copied = policy.is_some();
     }
 }
 
@@ -275,7 +274,7 @@ pub struct Sums {
     #[serde(with = "serde_bytes")]
     pub last: Vec<u8>,
     /// Covers the directory itself and what `totals` covers.
-    pub owner_access: Since<29, OwnerAccess>,
+    pub owner_access: OwnerAccess,
 }
 
 /// The additional state of a frozen directory.
@@ -298,10 +297,10 @@ pub struct Frozen {
     pub subtree_id: u64,
     pub hard_links: HardLinks,
     /// Whether any descendant of the source directory had a quota.
-    pub has_quotas_below: Since<24, bool>,
-    pub extra: Since<24, Option<Box<FrozenExtra>>>,
+    pub has_quotas_below: bool,
+    pub extra: Option<Box<FrozenExtra>>,
     /// Covers the directory itself and what `totals` covers.
-    pub owner_access: Since<29, OwnerAccess>,
+    pub owner_access: OwnerAccess,
 }
 
 /// The state that only a few frozen directories have.
@@ -330,7 +329,7 @@ pub enum HardLinks {
 impl Directory {
     /// Adds the fork, usage and quota state to the digest.
     fn digest_sharing(&self, mut digest: Digest) -> Digest {
-        if let Some(sharing) = &self.sharing.0 {
+        if let Some(sharing) = &self.sharing {
             let Sharing {
                 is_snap_dir,
                 is_partial,
@@ -347,26 +346,26 @@ impl Directory {
             } = **sharing;
 
             let flags = u64::from(is_partial) << 33 | u64::from(is_snap_dir) << 32;
-            let flags = flags | u64::from(is_quota_copied.0) << 40;
+            let flags = flags | u64::from(is_quota_copied) << 40;
             let flags = flags | u64::from(shared_directories);
             let numbers = [flags, base.0, shared_up_to, shared_entries, image.0, subtree_id];
             digest = numbers.into_iter().fold(digest, Digest::word);
             if let Some(Sums { totals, is_finished, last, owner_access }) = sums.as_deref() {
-                let flags = u64::from(owner_access.0.0) << 8 | u64::from(*is_finished);
+                let flags = u64::from(owner_access.0) << 8 | u64::from(*is_finished);
                 digest = digest.word(flags).bytes(last);
                 digest = digest_of_totals(digest, totals);
             }
-            if let Some((quota, usage)) = charge.0.as_deref() {
+            if let Some((quota, usage)) = charge.as_deref() {
                 digest = digest.word(quota.0).word(usage.names).word(usage.blocks);
             }
-            if let Some(OwnQuota { limits, counted, user }) = quota.0.as_deref() {
+            if let Some(OwnQuota { limits, counted, user }) = quota.as_deref() {
                 // Hash a missing limit as `u64::MAX`, which no real limit can be.
                 let limits = [limits.bytes, limits.files].map(|limit| limit.unwrap_or(u64::MAX));
                 let numbers = [counted.names, counted.blocks, u64::from(*user)];
                 digest = limits.into_iter().chain(numbers).fold(digest, Digest::word);
             }
         }
-        if let Some(frozen) = &self.frozen.0 {
+        if let Some(frozen) = &self.frozen {
             let Frozen {
                 references,
                 images,
@@ -381,12 +380,12 @@ impl Directory {
                 ref extra,
                 owner_access,
             } = **frozen;
-            if let Some(FrozenExtra { quota, added_bytes }) = extra.0.as_deref() {
+            if let Some(FrozenExtra { quota, added_bytes }) = extra.as_deref() {
                 digest = quota.iter().fold(digest.word(*added_bytes), digest_of_policy);
             }
             let flags = u64::from(is_finished) << 32 | u64::from(levels);
-            let flags = u64::from(has_quotas_below.0) << 35 | (hard_links as u64) << 33 | flags;
-            let flags = u64::from(owner_access.0.0) << 40 | flags;
+            let flags = u64::from(has_quotas_below) << 35 | (hard_links as u64) << 33 | flags;
+            let flags = u64::from(owner_access.0) << 40 | flags;
             let numbers = [flags, references, images, pending.0, pending_slot, subtree_id];
             digest = numbers.into_iter().fold(digest, Digest::word);
             digest = digest_of_totals(digest, &totals);
@@ -451,10 +450,10 @@ impl Inode {
             links,
             mode,
             xattrs: XattrFlags::default(),
-            metadata_blocks: Since(0),
+            metadata_blocks: 0,
             body,
-            backref: Since::default(),
-            replicas: Since::default(),
+            backref: Default::default(),
+            replicas: Default::default(),
         }
     }
 
@@ -495,34 +494,34 @@ impl Inode {
     }
 
     pub fn sharing(&self) -> Option<&Sharing> {
-        self.directory()?.sharing.0.as_deref()
+        self.directory()?.sharing.as_deref()
     }
 
     /// The directory's quota settings, including unenforced ones in a frozen directory or snapshot.
     pub fn quota_policy(&self) -> Option<QuotaPolicy> {
         if let Some(frozen) = self.frozen() {
-            return frozen.extra.0.as_ref()?.quota;
+            return frozen.extra.as_ref()?.quota;
         }
-        let quota = self.sharing()?.quota.0.as_ref()?;
+        let quota = self.sharing()?.quota.as_ref()?;
         Some(QuotaPolicy { limits: quota.limits, user: quota.user })
     }
 
     /// The directory's quota, if it is enforced.
     pub fn quota(&self) -> Option<&OwnQuota> {
-        self.sharing().filter(|sharing| !sharing.is_quota_copied.0)?.quota.0.as_deref()
+        self.sharing().filter(|sharing| !sharing.is_quota_copied)?.quota.as_deref()
     }
 
     /// See [`Sharing::charge`].
     pub fn snapshot_charge(&self) -> Option<(InodeId, QuotaUsage)> {
-        self.sharing()?.charge.0.as_deref().copied()
+        self.sharing()?.charge.as_deref().copied()
     }
 
     pub fn frozen(&self) -> Option<&Frozen> {
-        self.directory()?.frozen.0.as_deref()
+        self.directory()?.frozen.as_deref()
     }
 
     pub fn frozen_mut(&mut self) -> Option<&mut Frozen> {
-        self.directory_mut()?.frozen.0.as_deref_mut()
+        self.directory_mut()?.frozen.as_deref_mut()
     }
 
     /// Whether this is a `.snap` directory.
@@ -532,12 +531,12 @@ impl Inode {
 
     /// The directory that links to this inode. See [`Backref`] for special values.
     pub fn linked_in(&self) -> InodeId {
-        let backref = self.backref.0;
+        let backref = self.backref;
         if backref.record() > 0 { InodeId(0) } else { backref.0 }
     }
 
     pub fn set_linked_in(&mut self, directory: InodeId) {
-        self.backref.0 = Backref(directory);
+        self.backref = Backref(directory);
     }
 
     pub fn has_pending_truncations(&self) -> bool {
@@ -617,12 +616,12 @@ impl Inode {
                 | u64::from(self.links) << 16
                 | u64::from(self.mode),
         );
-        if self.backref != Since::default() {
-            digest = digest.word(self.backref.0.record());
+        if self.backref != Default::default() {
+            digest = digest.word(self.backref.record());
         }
-        digest = digest.replicas(self.replicas.0);
-        if self.metadata_blocks.0 > 0 {
-            digest = digest.word(self.metadata_blocks.0.into());
+        digest = digest.replicas(self.replicas);
+        if self.metadata_blocks > 0 {
+            digest = digest.word(self.metadata_blocks.into());
         }
         match &self.body {
             Body::File(file) => {
@@ -663,14 +662,14 @@ impl Inode {
                 Body::Symlink(target) => target.len() as u64 + 16,
                 Body::File(file) => PENDING_TRUNCATION_BYTES * file.truncations.len() as u64,
                 Body::Directory(Directory { sharing, frozen, .. }) => {
-                    let sums = sharing.0.as_ref().and_then(|sharing| sharing.sums.as_ref());
-                    let quota = sharing.0.as_ref().is_some_and(|sharing| sharing.quota.0.is_some());
-                    let extra = frozen.0.as_ref().is_some_and(|frozen| frozen.extra.0.is_some());
-                    SHARING_BYTES * u64::from(sharing.0.is_some())
+                    let sums = sharing.as_ref().and_then(|sharing| sharing.sums.as_ref());
+                    let quota = sharing.as_ref().is_some_and(|sharing| sharing.quota.is_some());
+                    let extra = frozen.as_ref().is_some_and(|frozen| frozen.extra.is_some());
+                    SHARING_BYTES * u64::from(sharing.is_some())
                         + QUOTA_BYTES * u64::from(quota)
                         + self.snapshot_charge().map_or(0, |_| QUOTA_BYTES)
                         + sums.map_or(0, |sums| SUMS_BYTES + sums.last.len() as u64)
-                        + FROZEN_BYTES * u64::from(frozen.0.is_some())
+                        + FROZEN_BYTES * u64::from(frozen.is_some())
                         + FROZEN_EXTRA_BYTES * u64::from(extra)
                 }
                 _ => 0,
@@ -735,7 +734,7 @@ impl Inode {
         if self.is_snap_dir() {
             return 0;
         }
-        self.file().map_or(0, File::visible_blocks) + u64::from(self.metadata_blocks.0)
+        self.file().map_or(0, File::visible_blocks) + u64::from(self.metadata_blocks)
     }
 }
 

@@ -12,7 +12,7 @@
 use bytes::Bytes;
 use dfs_proto::cluster::capacity::allocation;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::types::{ChunkHash, InodeId, Timestamp};
@@ -85,14 +85,14 @@ impl Packed for PackedFile {
     fn of(_: InodeId, inode: &Inode) -> Option<PackedFile> {
         let Inode { version, atime, mtime, ctime, uid, gid, links, mode, xattrs, .. } = *inode;
         let File { size, blocks, data_version, layout, ref truncations } = *inode.file()?;
-        if !truncations.is_empty() || inode.metadata_blocks.0 > 0 {
+        if !truncations.is_empty() || inode.metadata_blocks > 0 {
             return None;
         }
         let time = |time: PackedTime| {
             let Timestamp { seconds, nanos } = time.into();
             Some([seconds.try_into().ok()?, nanos])
         };
-        let backref = inode.backref.0.0.0;
+        let backref = inode.backref.0.0;
         Some(PackedFile {
             times: [time(atime)?, time(mtime)?, time(ctime)?],
             uid,
@@ -106,7 +106,7 @@ impl Packed for PackedFile {
             blocks: blocks.try_into().ok()?,
             mode,
             xattrs,
-            replicas: inode.replicas.0,
+            replicas: inode.replicas,
         })
     }
 
@@ -132,8 +132,8 @@ impl Packed for PackedFile {
                 layout: self.layout.into(),
                 truncations: Box::default(),
             }),
-            backref: Since(Backref(InodeId(high << 32 | low))),
-            replicas: Since(self.replicas),
+            backref: Backref(InodeId(high << 32 | low)),
+            replicas: self.replicas,
         }
     }
 }
@@ -145,8 +145,8 @@ impl PackedSlot {
         index == 0
             && matches!(slot.extents(), [only] if only.start == 0 && !only.is_reserved())
             && slot.version.max(slot.created_layout) <= u16::MAX.into()
-            && slot.replicas == Since::default()
-            && !slot.is_preallocated.0
+            && slot.replicas == Default::default()
+            && !slot.is_preallocated
             && (is_frozen(ino) || slot.inline_bytes() <= limits::INLINE_KEPT_BYTES_MAX as u64)
     }
 }

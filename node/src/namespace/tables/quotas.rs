@@ -88,7 +88,7 @@ impl Store {
     /// The quota of an unlinked file, and whether the file currently counts against it.
     pub fn orphan_quota(&self, ino: InodeId) -> Option<(InodeId, bool)> {
         let inode = self.has_quotas().then(|| self.inodes.get(ino))??;
-        inode.backref.0.removal().filter(|(quota, _)| self.quotas.contains(quota))
+        inode.backref.removal().filter(|(quota, _)| self.quotas.contains(quota))
     }
 
     /// The quota set on this directory. Its usage includes the hidden usage.
@@ -245,8 +245,7 @@ impl Store {
         self.note_usage_change(quota);
         self.change_inode(quota, |inode| {
             let Some(directory) = inode.directory_mut() else { return };
-            let quota_state =
-                directory.sharing.0.as_mut().and_then(|sharing| sharing.quota.0.as_mut());
+            let quota_state = directory.sharing.as_mut().and_then(|sharing| sharing.quota.as_mut());
             if let Some(quota_state) = quota_state {
                 change(&mut quota_state.counted);
             }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::posix::locks::{Lock, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ChunkHash, Cookie, InodeId, SessionId};
@@ -156,7 +155,7 @@ pub struct Session {
     pub last_step: u64,
     /// Blocks of inode numbers granted to the session; numbers up to `last_inode` are used up.
     /// Empty if the session has a legacy 32-bit range instead.
-    pub blocks: Since<14, Vec<InodeBlock>>,
+    pub blocks: Vec<InodeBlock>,
 }
 
 /// A reply cache entry. It is kept until the client acknowledges it, so that a retry gets the same
@@ -181,7 +180,7 @@ impl Session {
             self.deleted_uploads.iter().fold(digest, |digest, counter| digest.word(*counter));
         let add =
             |digest: Digest, block: &InodeBlock| digest.word(block.after.0).word(block.last.0);
-        self.blocks.0.iter().fold(digest, add).end()
+        self.blocks.iter().fold(digest, add).end()
     }
 
     pub fn memory_bytes(&self) -> u64 {
@@ -233,10 +232,10 @@ impl Outcome {
                 let digest = digest.word(10).word(outcomes.len() as u64);
                 outcomes.iter().fold(digest, |digest, one| digest.word(status(one))).end()
             }
-            Ok(OpReply::WriteRight { granted, attributes }) => {
+            Ok(OpReply::WriteDelegation { granted, attributes }) => {
                 end_with_attributes(digest.word(5).word(u64::from(*granted)), attributes)
             }
-            Ok(OpReply::Reserved { bytes, last_inode, block: Since(block) }) => {
+            Ok(OpReply::Reserved { bytes, last_inode, block }) => {
                 let digest = digest.word(6).word(*bytes).word(last_inode.0);
                 match *block == InodeBlock::default() {
                     true => digest.end(),
@@ -252,10 +251,10 @@ impl Outcome {
             Ok(OpReply::AllocatedOrCopied { done, inline, attributes }) => {
                 end_with_attributes(digest.word(8).word(*done).word(*inline), attributes)
             }
-            Ok(OpReply::Credit(Needs(credit))) => {
+            Ok(OpReply::Credit(credit)) => {
                 digest.word(12).word(credit.names).word(credit.blocks).end()
             }
-            Ok(OpReply::Totals(Needs(totals))) => {
+            Ok(OpReply::Totals(totals)) => {
                 let Totals { names, directories, bytes, blocks, owner } = *totals;
                 let owner = owner.map_or(u64::MAX, u64::from);
                 let digest = digest.word(11).word(names).word(directories).word(bytes);
@@ -297,7 +296,7 @@ fn end_with_attributes(digest: Digest, attributes: &Attributes) -> u64 {
         .word(version)
         .word(data_version)
         .word(parent.0)
-        .replicas(replicas.0)
+        .replicas(replicas)
         .end()
 }
 
@@ -394,11 +393,11 @@ impl Record {
             Record::Inode(_) => usage.inodes = 1,
             Record::Slot(slot) => {
                 usage.inline_bytes = slot.inline_bytes();
-                usage.charge(slot.reserved().charge, slot.replicas.0);
+                usage.charge(slot.reserved().charge, slot.replicas);
             }
             Record::Chunk(chunk) => {
                 (usage.referenced_chunks, usage.referenced_bytes) = (1, chunk.length.into());
-                usage.charge(chunk.charge(), chunk.replicas.0);
+                usage.charge(chunk.charge(), chunk.replicas);
             }
             Record::Session(session) => usage.reserved_bytes = session.reserved,
             _ => {}
@@ -457,8 +456,8 @@ pub(super) fn inode_discount(ino: InodeId, inode: &Inode) -> u64 {
 
 pub(super) fn digest_of_slot(ino: InodeId, index: u64, slot: &Slot) -> u64 {
     let digest = Digest::new(DigestKind::Slot).word(ino.0).word(index).word(slot.version);
-    let digest = digest.word(slot.created_layout).word(slot.digest()).replicas(slot.replicas.0);
-    if slot.is_preallocated.0 { digest.word(u64::MAX).end() } else { digest.end() }
+    let digest = digest.word(slot.created_layout).word(slot.digest()).replicas(slot.replicas);
+    if slot.is_preallocated { digest.word(u64::MAX).end() } else { digest.end() }
 }
 
 fn digest_of_locks(ino: InodeId, table: &LockTable) -> u64 {

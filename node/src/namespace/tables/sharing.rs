@@ -405,9 +405,9 @@ impl Store {
     pub fn change_sharing(&mut self, directory: InodeId, change: impl FnOnce(&mut Sharing)) {
         self.change_inode(directory, |inode| {
             let Some(directory) = inode.directory_mut() else { return };
-            let mut sharing = directory.sharing.0.take().unwrap_or_default();
+            let mut sharing = directory.sharing.take().unwrap_or_default();
             change(&mut sharing);
-            directory.sharing.0 = Some(sharing).filter(|sharing| **sharing != Sharing::default());
+            directory.sharing = Some(sharing).filter(|sharing| **sharing != Sharing::default());
         });
     }
 

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use dfs_proto::cluster::capacity::reservation_charge;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::types::ChunkHash;
@@ -76,10 +75,10 @@ pub struct Slot {
     #[serde(skip)]
     digest: u64,
     /// The replication factor at which reserved extents are charged; the default if there are none.
-    pub replicas: Since<16, Replicas>,
+    pub replicas: Replicas,
     /// Whether fallocate has covered a part of the slot. Its chunks are then charged in full even
     /// if they are compressed, so that overwriting them needs no more space.
-    pub is_preallocated: Since<25, bool>,
+    pub is_preallocated: bool,
 }
 
 /// Totals of the reserved extents of a slot.
@@ -314,7 +313,7 @@ impl Slot {
     pub fn without_reservations(&self) -> Option<Slot> {
         if self.reserved.extents == 0 {
             // The totals stay valid.
-            return Some(Slot { is_preallocated: Since(false), ..self.clone() });
+            return Some(Slot { is_preallocated: false, ..self.clone() });
         }
         let kept = self.extents.iter().filter(|extent| !extent.is_reserved());
         let extents: Vec<SlotExtent> = kept.cloned().collect();
@@ -338,7 +337,7 @@ impl Slot {
 
     /// The chunk and length of each extent that has one, if the slot is preallocated.
     pub fn preallocated_chunk_bytes(&self) -> impl Iterator<Item = (ChunkHash, i64)> {
-        let extents = if self.is_preallocated.0 { &self.extents[..] } else { &[] };
+        let extents = if self.is_preallocated { &self.extents[..] } else { &[] };
         extents.iter().filter_map(|extent| match extent.content {
             Content::Chunk { hash, .. } => Some((hash, extent.length.into())),
             _ => None,

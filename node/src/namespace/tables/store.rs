@@ -168,10 +168,10 @@ impl Store {
             let before = IndexState::of(inode);
             let blocks = inode.counted_blocks();
             change(inode);
-            if let Some((quota, false)) = inode.backref.0.removal()
+            if let Some((quota, false)) = inode.backref.removal()
                 && inode.counted_blocks() > blocks
             {
-                inode.backref.0 = Backref::removed_in(quota, true);
+                inode.backref = Backref::removed_in(quota, true);
             }
             self.undo.maybe_inject_panic();
             self.hash = self.hash.wrapping_add(inode.digest(ino));
@@ -397,7 +397,7 @@ impl IndexState {
         let sharing = inode.sharing();
         let is_image = inode.links > 0 && inode.frozen().is_some_and(|frozen| frozen.is_finished);
         IndexState {
-            source: inode.backref.0.source().filter(|_| is_image).map(|(source, _)| source),
+            source: inode.backref.source().filter(|_| is_image).map(|(source, _)| source),
             is_orphan: inode.links == 0,
             is_truncated: inode.has_pending_truncations(),
             is_fork: sharing.is_some_and(|sharing| sharing.shared_up_to > 0),
@@ -410,7 +410,7 @@ impl IndexState {
                 InodeId(0) if sharing.sums.is_some() || sharing.subtree_id > 0 => UNCHANGED,
                 image => image,
             }),
-            hidden: match inode.backref.0.removal() {
+            hidden: match inode.backref.removal() {
                 Some((quota, true)) => {
                     Some((quota, QuotaUsage { names: 1, blocks: inode.counted_blocks() }))
                 }

@@ -22,14 +22,14 @@ fn a_read_changes_nothing_that_forks_or_saves_notice() {
     let [forked, snapped] = copies.map(|copy| world.at(copy, "file"));
     let saves =
         SavesState { version: 1, savers: [member(1, 1).address].into(), ..Default::default() };
-    world.apply(Command::SetSaves(Needs(saves))).unwrap();
+    world.apply(Command::SetSaves(saves)).unwrap();
     let state = |World { namespace, .. }: &World| {
         (namespace.usage().inodes, namespace.last_change(), namespace.origin(top))
     };
     let (before, file) = (state(&world), world.attributes(ino));
 
     let reads = [ino, forked, snapped, top, InodeId(1 << 40)].map(|ino| (ino, OLD));
-    world.op(Op::MarkRead(Needs(reads.into()))).unwrap();
+    world.op(Op::MarkRead(reads.into())).unwrap();
     assert_eq!(world.attributes(ino), Attributes { atime: world.namespace.time(), ..file });
     assert_eq!([forked, snapped].map(|ino| world.attributes(ino).atime), [OLD; 2]);
     assert_eq!(state(&world), before);

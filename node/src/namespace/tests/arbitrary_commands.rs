@@ -31,7 +31,7 @@ fn arbitrary_operations_preserve_invariants() {
         world.unlink("d").unwrap();
         world.set_quota(directory, Some(QuotaLimits::default())).unwrap();
         let fork = world.fork(directory, ROOT, "fork").unwrap();
-        let snapshots = world.op(Op::OpenSnapshots(Needs(directory))).unwrap();
+        let snapshots = world.op(Op::OpenSnapshots(directory)).unwrap();
         let snapshots = snapshots.attributes().unwrap().ino;
         let snapshot = world.fork(directory, snapshots, "a").unwrap();
         let shared = world.namespace.child(fork, &name("b")).unwrap();

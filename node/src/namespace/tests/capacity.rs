@@ -3,7 +3,7 @@
 
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, NodeId};
 
@@ -31,7 +31,7 @@ fn set(id: u64, state: MemberState) -> Command {
 }
 
 fn retire(id: u64) -> Command {
-    Command::Retire(Needs(NodeId(id)))
+    Command::Retire(NodeId(id))
 }
 
 fn cluster(nodes: u64, level: Level) -> Namespace {
@@ -41,7 +41,7 @@ fn cluster(nodes: u64, level: Level) -> Namespace {
         apply(&mut namespace, command).unwrap();
     }
     let raise = Raise { level, epoch: namespace.map().epoch };
-    apply(&mut namespace, Command::Raise(Needs(raise))).unwrap();
+    apply(&mut namespace, Command::Raise(raise)).unwrap();
     namespace
 }
 

@@ -335,7 +335,7 @@ fn store_on_targets(world: &mut World, count: u64, length: u32) -> InodeId {
 
 #[test]
 fn placement_groups_grow_only_in_nearly_empty_cluster() {
-    let has_many = |world: &World| world.namespace.map().has_many_groups.0;
+    let has_many = |world: &World| world.namespace.map().has_many_groups;
     let mut old = World::at_level(12);
     (3..=17).for_each(|node| old.join(node));
     assert!(!has_many(&old), "the old protocol level does not support more placement groups");

@@ -39,10 +39,10 @@ fn shutdown_refuses_changes_and_never_goes_back() {
     let mut world = World::new();
     let ino = world.file("a");
     let step = |step, is_requested| Shutdown { step, is_requested };
-    world.apply(Command::Shutdown(Needs(step(ShutdownStep::Closed, true)))).unwrap();
+    world.apply(Command::Shutdown(step(ShutdownStep::Closed, true))).unwrap();
     assert_eq!(world.write(ino, WriteAt::Offset(0), b"late"), Err(Status::ReadOnly));
     for next in [ShutdownStep::Released, ShutdownStep::Closed] {
-        world.apply(Command::Shutdown(Needs(step(next, false)))).unwrap();
+        world.apply(Command::Shutdown(step(next, false))).unwrap();
         assert_eq!(world.namespace.shutdown(), Some(step(ShutdownStep::Released, true)));
     }
 }
@@ -50,7 +50,7 @@ fn shutdown_refuses_changes_and_never_goes_back() {
 #[test]
 fn only_a_draining_member_can_be_paused() {
     let mut world = World::new();
-    let pause = Command::PauseDrain(Needs(NodeId(1)));
+    let pause = Command::PauseDrain(NodeId(1));
     world.leave(1);
     world.apply(pause.clone()).unwrap();
     assert!(world.namespace.map().member(NodeId(1)).unwrap().takes_chunks());

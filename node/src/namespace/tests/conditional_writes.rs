@@ -1,7 +1,6 @@
 //! `Op::WriteIf`.
 
 use dfs_proto::internal::{WriteCondition, extents_digest, scattered_digest};
-use dfs_proto::level::Needs;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::check;
@@ -17,14 +16,14 @@ fn write_if(world: &World, ino: InodeId, offset: u64) -> Op {
     let digest = extents_digest(&extents, ByteRange { offset, length: 100 });
     let patches = vec![inline_patch(WriteAt::Offset(offset), &[9; 100])];
     let condition = WriteCondition::Digest(digest);
-    Op::WriteIf(Needs(WriteIf {
+    Op::WriteIf(WriteIf {
         condition,
         ino,
         patches,
         chunks: Vec::new(),
         kill_privileges: false,
         can_rewrite: false,
-    }))
+    })
 }
 
 #[test]
@@ -81,7 +80,7 @@ fn rewrite_conflicts_with_any_change_to_its_slot() {
         let write =
             WriteIf { ino, condition, patches, chunks, kill_privileges: false, can_rewrite: false };
         let expected = (changed < SLOT_BYTES).then_some(Status::Conflict);
-        assert_eq!(world.op(Op::WriteIf(Needs(write))).err(), expected, "{changed}");
+        assert_eq!(world.op(Op::WriteIf(write)).err(), expected, "{changed}");
         // The holders delete the refused upload, so it must not be committed later.
         assert_eq!(world.write_chunk(ino, 0, new).err(), expected);
         world.namespace.check_invariants();
@@ -109,7 +108,7 @@ fn split_conflicts_only_with_changes_to_its_ranges() {
         let write =
             WriteIf { ino, condition, patches, chunks, kill_privileges: false, can_rewrite: false };
         let expected = (changed < 1000).then_some(Status::Conflict);
-        assert_eq!(world.op(Op::WriteIf(Needs(write))).err(), expected, "{changed}");
+        assert_eq!(world.op(Op::WriteIf(write)).err(), expected, "{changed}");
         world.namespace.check_invariants();
     }
 }

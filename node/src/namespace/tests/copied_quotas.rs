@@ -8,7 +8,7 @@ const LIMITS: Option<QuotaLimits> = Some(QuotaLimits { bytes: None, files: Some(
 
 impl World {
     pub(super) fn take_snapshot(&mut self, directory: InodeId, text: &str) -> InodeId {
-        self.op(Op::OpenSnapshots(Needs(directory))).unwrap();
+        self.op(Op::OpenSnapshots(directory)).unwrap();
         self.fork(directory, self.at(directory, ".snap"), text).unwrap()
     }
 

@@ -4,8 +4,6 @@
 //! a fork changes an entry, it *unshares* the entry by making a private copy. See
 //! `tables/sharing.rs`.
 
-use dfs_proto::level::Needs;
-
 use super::*;
 use crate::namespace::ops::usage::SUBTREE_DEPTH_MAX;
 use crate::namespace::tables::{PACKED_AFTER, frozen_inode};
@@ -18,7 +16,7 @@ impl World {
         text: &str,
     ) -> Result<InodeId, Status> {
         let fork = Fork::new(source, (parent, name(text)), None);
-        match self.op(Op::Fork(Needs(fork)))? {
+        match self.op(Op::Fork(fork))? {
             OpReply::Entry { attributes, created: true, .. } => Ok(attributes.ino),
             other => panic!("{other:?}"),
         }
@@ -26,7 +24,7 @@ impl World {
 
     pub(super) fn remove_tree(&mut self, parent: InodeId, text: &str) -> Result<OpReply, Status> {
         let removed = RemoveTree { parent, name: name(text), required_owner: None };
-        self.op(Op::RemoveTree(Needs(removed)))
+        self.op(Op::RemoveTree(removed))
     }
 
     /// Frees all orphans and unused images, as the leader does.
@@ -92,7 +90,7 @@ fn snapshots_are_hidden_and_block_rmdir() {
     let mut world = World::new();
     let source = world.directory(ROOT, "source");
     world.create(source, "file", NewKind::File).unwrap();
-    let open = Op::OpenSnapshots(Needs(source));
+    let open = Op::OpenSnapshots(source);
     let Ok(OpReply::Entry { attributes, created: true, .. }) = world.op(open.clone()) else {
         panic!()
     };
@@ -118,19 +116,18 @@ fn non_root_must_own_subtree_to_fork_or_remove_it() {
     let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let file = world.create(source, "file", NewKind::File).unwrap().ino;
-    let fork =
-        |parent, user| Op::Fork(Needs(Fork::new(source, (parent, name("copy")), Some(user))));
+    let fork = |parent, user| Op::Fork(Fork::new(source, (parent, name("copy")), Some(user)));
     assert_eq!(world.op(fork(ROOT, 11)), Err(Status::NotPermitted));
     world.op(fork(ROOT, 10)).unwrap();
     world.set_attributes(file, SetAttributes { uid: Some(11), ..Default::default() }).unwrap();
     let remove = |text| {
         let required_owner = Some(10);
-        Op::RemoveTree(Needs(RemoveTree { parent: ROOT, name: name(text), required_owner }))
+        Op::RemoveTree(RemoveTree { parent: ROOT, name: name(text), required_owner })
     };
     assert_eq!(world.op(remove("source")), Err(Status::NotPermitted));
     assert_eq!(world.op(remove("copy")), Ok(OpReply::Done));
     assert_eq!(world.op(fork(ROOT, 10)), Err(Status::NotPermitted));
-    let Ok(OpReply::Entry { attributes, .. }) = world.op(Op::OpenSnapshots(Needs(source))) else {
+    let Ok(OpReply::Entry { attributes, .. }) = world.op(Op::OpenSnapshots(source)) else {
         panic!()
     };
     assert!(world.op(fork(attributes.ino, 10)).is_ok(), "the owner may still take a snapshot");
@@ -239,15 +236,15 @@ fn frozen_inodes_reject_direct_changes() {
         Op::Link { ino: file, parent: ROOT, name: name("link") },
         Op::Rename { from_parent: parent, from_name, to_parent: ROOT, to_name, mode },
         Op::SetAttributes { ino: file, set, required_owner },
-        Op::OpenSnapshots(Needs(directory)),
-        Op::RemoveTree(Needs(RemoveTree { parent, name: text, required_owner })),
-        Op::Fork(Needs(Fork::new(source, (parent, name("new")), required_owner))),
+        Op::OpenSnapshots(directory),
+        Op::RemoveTree(RemoveTree { parent, name: text, required_owner }),
+        Op::Fork(Fork::new(source, (parent, name("new")), required_owner)),
     ] {
         assert_eq!(world.op(op.clone()), Err(Status::ReadOnly), "{op:?}");
     }
     assert_eq!(world.fork(directory, ROOT, "other"), Err(Status::Stale));
     let granted = world.op(Op::AcquireWrite { ino: file });
-    assert!(matches!(granted, Ok(OpReply::WriteRight { granted: false, .. })));
+    assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: false, .. })));
     world.namespace.check_invariants();
 }
 
@@ -255,7 +252,7 @@ fn frozen_inodes_reject_direct_changes() {
 fn chown_transfers_snapshots() {
     let mut world = World::new();
     let source = world.directory(ROOT, "source");
-    let opened = world.op(Op::OpenSnapshots(Needs(source)));
+    let opened = world.op(Op::OpenSnapshots(source));
     let Ok(OpReply::Entry { attributes: Attributes { ino, .. }, .. }) = opened else { panic!() };
     world.fork(source, ino, "first").unwrap();
     let set = SetAttributes { uid: Some(11), mode: Some(0o750), ..Default::default() };
@@ -263,7 +260,7 @@ fn chown_transfers_snapshots() {
     assert_eq!((world.attributes(ino).uid, world.attributes(ino).mode), (11, 0o750));
     let remove = |user| {
         let required_owner = Some(user);
-        Op::RemoveTree(Needs(RemoveTree { parent: ino, name: name("first"), required_owner }))
+        Op::RemoveTree(RemoveTree { parent: ino, name: name("first"), required_owner })
     };
     assert_eq!(world.op(remove(12)), Err(Status::NotPermitted));
     assert_eq!(world.op(remove(11)), Ok(OpReply::Done));
@@ -272,16 +269,15 @@ fn chown_transfers_snapshots() {
 #[test]
 fn query_lists_directories_with_snapshots() {
     let mut world = World::new();
-    let after = |world: &World, after| match world.namespace.query(&Query::Snapshots(Needs(after)))
-    {
-        Ok(QueryReply::Snapshots(Needs(found))) => found,
+    let after = |world: &World, after| match world.namespace.query(&Query::Snapshots(after)) {
+        Ok(QueryReply::Snapshots(found)) => found,
         other => panic!("{other:?}"),
     };
     assert_eq!(after(&world, InodeId(0)), []);
     let parent = world.directory(ROOT, "a");
     let source = world.directory(parent, "source");
     for ino in [source, ROOT] {
-        world.op(Op::OpenSnapshots(Needs(ino))).unwrap();
+        world.op(Op::OpenSnapshots(ino)).unwrap();
     }
     let found = after(&world, InodeId(0));
     let paths: Vec<&str> = found.iter().map(|one| one.path.as_str()).collect();
@@ -300,9 +296,8 @@ fn unchanged_directories_keep_origin_across_forks() {
     let file = world.create(a, "file", NewKind::File).unwrap().ino;
     let link = Op::Link { ino: file, parent: b, name: name("link") };
     world.op(link).unwrap();
-    let origin = |world: &World, ino| match world.namespace.query(&Query::Origins(Needs(vec![ino])))
-    {
-        Ok(QueryReply::Origins(Needs(origins))) => origins[0],
+    let origin = |world: &World, ino| match world.namespace.query(&Query::Origins(vec![ino])) {
+        Ok(QueryReply::Origins(origins)) => origins[0],
         other => panic!("{other:?}"),
     };
     assert_eq!(origin(&world, a).number, 0, "a directory has no origin until it is forked");
@@ -379,7 +374,7 @@ fn fork_and_measure_deep_subtrees() {
         directories.push(parent);
     }
     assert_eq!(world.fork(top, ROOT, "copy"), Err(Status::Loop));
-    assert_eq!(world.op(Op::Measure(Needs(top))), Err(Status::Loop));
+    assert_eq!(world.op(Op::Measure(top)), Err(Status::Loop));
     let fork = world.fork(directories[5], ROOT, "copy").unwrap();
     let mut last = fork;
     while let Some(next) = world.namespace.child(last, &name("d")) {
@@ -387,5 +382,5 @@ fn fork_and_measure_deep_subtrees() {
     }
     assert_eq!(last.0 - fork.0, u64::from(SUBTREE_DEPTH_MAX) - 5);
     world.create(last, "file", NewKind::File).unwrap();
-    assert!(matches!(world.op(Op::Measure(Needs(fork))), Ok(OpReply::Totals(_))));
+    assert!(matches!(world.op(Op::Measure(fork)), Ok(OpReply::Totals(_))));
 }

@@ -113,9 +113,9 @@ fn partly_unshared_fork_can_be_measured_and_removed() {
     let source = world.wide_directory();
     let home = world.directory(ROOT, "home");
     let limits = Some(QuotaLimits::default());
-    world.op(Op::SetQuota(Needs(SetQuota { ino: home, limits, user: None }))).unwrap();
+    world.op(Op::SetQuota(SetQuota { ino: home, limits, user: None })).unwrap();
     let fork = world.fork(source, home, "fork").unwrap();
-    world.op(Op::OpenSnapshots(Needs(fork))).unwrap();
+    world.op(Op::OpenSnapshots(fork)).unwrap();
     let snapshots = world.namespace.snap_dir(fork).unwrap();
     world.fork(fork, snapshots, "snapshot").unwrap();
     world.fork(source, fork, "nested").unwrap();
@@ -127,10 +127,10 @@ fn partly_unshared_fork_can_be_measured_and_removed() {
 
     world.truncate(output, 0).unwrap();
     world.unlink_in(fork, "output").unwrap();
-    world.op(Op::Measure(Needs(ROOT))).unwrap();
+    world.op(Op::Measure(ROOT)).unwrap();
     for (parent, text) in [(snapshots, "snapshot"), (fork, "nested"), (home, "fork")] {
         let removed = RemoveTree { parent, name: name(text), required_owner: Some(10) };
-        assert_eq!(world.op(Op::RemoveTree(Needs(removed))), Ok(OpReply::Done), "{text}");
+        assert_eq!(world.op(Op::RemoveTree(removed)), Ok(OpReply::Done), "{text}");
         world.namespace.check_invariants();
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::random::Random;
 use dfs_proto::wire::quota::{QuotaLimits, QuotaPolicy, QuotaUsage, SetQuota};
@@ -44,10 +44,10 @@ impl Namespace {
             }
             self.store.put_entry(to, &name, Some(Entry { ino, cookie }));
         }
-        (inode.links, inode.backref) = (2 + subdirectories, Since::default());
+        (inode.links, inode.backref) = (2 + subdirectories, Default::default());
         if let Body::Directory(directory) = &mut inode.body {
             (directory.parent, directory.cookie, directory.entries) = (parent, last, entries);
-            directory.sharing = Since(None);
+            directory.sharing = None;
         }
         self.store.put_inode(to, inode);
         let quota = self.quota_policy(from);
@@ -79,7 +79,7 @@ impl Namespace {
             let quota = OwnQuota { limits, user, counted: QuotaUsage { names, blocks } };
             let quota = self.store.quota_of(ino).is_none().then(|| Box::new(quota));
             self.store.change_sharing(ino, |sharing| {
-                (sharing.quota.0, sharing.is_quota_copied.0) = (quota, false)
+                (sharing.quota, sharing.is_quota_copied) = (quota, false)
             });
         }
         self.subdirectories(ino).into_iter().for_each(|child| self.activate_quotas_eagerly(child));
@@ -94,7 +94,7 @@ const SEEDS: u64 = 28;
 impl Namespace {
     fn copy_file_eagerly(&mut self, from: InodeId, to: InodeId) {
         let mut inode = self.store.inode(from).unwrap().into_owned();
-        (inode.links, inode.backref) = (1, Since::default());
+        (inode.links, inode.backref) = (1, Default::default());
         if let Body::File(file) = &mut inode.body {
             let slots = self.store.slots_from(from, 0);
             let slots =
@@ -385,7 +385,7 @@ impl Pair {
                 let source = self.directory();
                 self.nested +=
                     u64::from(self.real.namespace.store.last_shared_entry(source).is_some());
-                let copied = self.op(Op::Fork(Needs(Fork::new(source, (parent, name), None))));
+                let copied = self.op(Op::Fork(Fork::new(source, (parent, name), None)));
                 if let Ok(OpReply::Entry { attributes, .. }) = &copied {
                     self.compare_links(source, attributes.ino);
                 }
@@ -396,18 +396,18 @@ impl Pair {
                 self.open = opened.as_ref().map(|(open, _)| *open);
                 let (parent, name) = opened.map_or((parent, name), |(_, directory)| directory);
                 let removed = RemoveTree { parent, name, required_owner: None };
-                let outcome = self.op(Op::RemoveTree(Needs(removed)));
+                let outcome = self.op(Op::RemoveTree(removed));
                 self.close();
                 // Refresh `observed`, so that later steps avoid the removed subtree.
                 self.compare();
                 outcome
             }
             21 if self.random.chance(1, 2) => {
-                let totals = self.op(Op::Measure(Needs(parent)));
+                let totals = self.op(Op::Measure(parent));
                 self.compare_totals(parent, totals);
                 Ok(OpReply::Done)
             }
-            21 => self.op(Op::OpenSnapshots(Needs(parent))),
+            21 => self.op(Op::OpenSnapshots(parent)),
             22 => {
                 self.cycle_delegation();
                 Ok(OpReply::Done)
@@ -424,7 +424,7 @@ impl Pair {
             24 => {
                 let limits = self.random.chance(2, 3).then(QuotaLimits::default);
                 let ino = self.directory();
-                let outcome = self.op(Op::SetQuota(Needs(SetQuota { ino, limits, user: None })));
+                let outcome = self.op(Op::SetQuota(SetQuota { ino, limits, user: None }));
                 self.quotas += u64::from(outcome.is_ok() && limits.is_some());
                 outcome
             }
@@ -438,7 +438,7 @@ impl Pair {
             let Some(root_entry) = root_entries.next().cloned() else { break };
             let name = Name::new(&root_entry.as_bytes()[1..]).unwrap();
             let removed = RemoveTree { parent: ROOT, name: name.clone(), required_owner: None };
-            if self.op(Op::RemoveTree(Needs(removed))).is_err() {
+            if self.op(Op::RemoveTree(removed)).is_err() {
                 self.op(Op::Unlink { parent: ROOT, name }).unwrap();
             }
             self.compare();
@@ -450,7 +450,7 @@ impl Pair {
         let ino = self.pick(None).0;
         let acquire = |world: &mut World| {
             let outcome = world.op_once(Op::AcquireWrite { ino });
-            matches!(outcome, Ok(OpReply::WriteRight { granted: true, .. }))
+            matches!(outcome, Ok(OpReply::WriteDelegation { granted: true, .. }))
         };
         let expected = acquire(&mut self.eager);
         // The delegation is granted only once copy-on-write has finished, and each attempt does a
@@ -525,7 +525,7 @@ impl Pair {
 
     /// Checks a subtree's totals against a full listing.
     fn compare_totals(&self, directory: InodeId, totals: Result<OpReply, Status>) {
-        let Ok(OpReply::Totals(Needs(totals))) = totals else { return };
+        let Ok(OpReply::Totals(totals)) = totals else { return };
         let mut below = BTreeMap::new();
         let mut observed = Totals::default();
         observe(&self.real, directory, "", &mut below);
@@ -649,7 +649,7 @@ fn forks_behave_like_deep_copies() {
             let parent = ROOT;
             let name = Name::new(&name.as_bytes()[1..]).unwrap();
             let removed = RemoveTree { parent, name: name.clone(), required_owner: None };
-            if pair.real.op(Op::RemoveTree(Needs(removed))).is_err() {
+            if pair.real.op(Op::RemoveTree(removed)).is_err() {
                 pair.real.op(Op::Unlink { parent, name }).unwrap();
             }
         }

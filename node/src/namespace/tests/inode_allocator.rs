@@ -13,8 +13,8 @@ fn world_with_blocks() -> World {
 
 /// Requests inode numbers. Returns the block and the session's last used number.
 fn request_numbers(world: &mut World, session: SessionId, numbers: u32) -> (InodeBlock, InodeId) {
-    match world.op_of(session, Op::SetReservation { bytes: 0, numbers: Since(numbers) }) {
-        Ok(OpReply::Reserved { last_inode, block, .. }) => (block.0, last_inode),
+    match world.op_of(session, Op::SetReservation { bytes: 0, numbers }) {
+        Ok(OpReply::Reserved { last_inode, block, .. }) => (block, last_inode),
         other => panic!("{other:?}"),
     }
 }
@@ -93,8 +93,7 @@ fn session_switches_from_range_to_blocks() {
     let (block, last) = request_numbers(&mut world, SESSION, 10);
     assert_eq!((block.last.0 - block.after.0, last), (10, InodeId(0)));
     let session = world.namespace.session(SESSION).unwrap();
-    let numbers =
-        SessionInodeNumbers { last: session.last_inode, blocks: session.blocks.0.clone() };
+    let numbers = SessionInodeNumbers { last: session.last_inode, blocks: session.blocks.clone() };
     assert!(numbers.may_choose(block.last) && !numbers.may_choose(InodeId(range.0 + 1)));
     assert_eq!(request_numbers(&mut world, SESSION, 0).0, InodeBlock::default());
     world.namespace.check_invariants();

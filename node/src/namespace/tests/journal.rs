@@ -2,7 +2,6 @@
 //! delegation: hard links, truncation, attached file data, and changes that cancel out.
 
 use dfs_proto::cluster::capacity::writeback_charge;
-use dfs_proto::level::Needs;
 use dfs_proto::wire::batch::{Coalesced, CoalescedDirectory, NewContent, NewName, StoredName};
 
 use super::*;
@@ -68,13 +67,13 @@ fn link_and_rename_carry_file_data() {
         let (mut world, parent, ino) = with_two_names(World::new());
         let new = |text: &str| {
             let bytes = Bytes::from_static(b"bytes");
-            vec![Change::Name(Needs(NewName {
+            vec![Change::Name(NewName {
                 ino,
                 parent,
                 name: name(text),
                 from: (!is_link).then(|| (parent, name("file"))),
                 content: Some(NewContent { bytes, written_at: None, kill_privileges: false }),
-            }))]
+            })]
         };
         assert_eq!(world.batch(1, new("new")), (0, Some(Status::RightLost)));
         assert_eq!((world.attributes(ino).size, world.attributes(ino).links), (0, 2));
@@ -94,14 +93,14 @@ fn link_and_rename_carry_file_data() {
 fn journaled_chunk_needs_only_one_holder() {
     let (mut world, parent, ino) = with_two_names(World::new());
     world.op(Op::AcquireWrite { ino }).unwrap();
-    world.op(Op::SetReservation { bytes: 1 << 20, numbers: Since(0) }).unwrap();
+    world.op(Op::SetReservation { bytes: 1 << 20, numbers: 0 }).unwrap();
     let stored = |receipts: &[u64]| {
         let content = NewContent { bytes: Bytes::new(), written_at: None, kill_privileges: false };
         let from = Some((parent, name("file")));
         let content = Some(content);
         let name = NewName { ino, parent, name: name("new"), from, content };
         let chunk = claim(1, 1, receipts);
-        vec![Change::StoredName(Needs(StoredName { name, chunk }))]
+        vec![Change::StoredName(StoredName { name, chunk })]
     };
     assert_eq!(world.batch(1, stored(&[])), (0, Some(Status::MissingReceipts)));
     assert_eq!(world.attributes(ino).size, 0);
@@ -124,11 +123,11 @@ fn batch_over_inline_limit_applies_but_reports_no_space() {
     let ino = world.create(parent, "file", NewKind::File).unwrap().ino;
     world.op(Op::AcquireWrite { ino: parent }).unwrap();
     world.op(Op::AcquireWrite { ino }).unwrap();
-    world.op(Op::SetReservation { bytes: 1 << 20, numbers: Since(0) }).unwrap();
+    world.op(Op::SetReservation { bytes: 1 << 20, numbers: 0 }).unwrap();
     let bytes = Bytes::from_static(b"bytes");
     let content = Some(NewContent { bytes, written_at: None, kill_privileges: false });
     let new = NewName { ino, parent, name: name("new"), from: None, content };
-    assert_eq!(world.batch(1, vec![Change::Name(Needs(new))]), (1, Some(Status::NoSpace)));
+    assert_eq!(world.batch(1, vec![Change::Name(new)]), (1, Some(Status::NoSpace)));
     let unlink = vec![Change::Unlink { parent, name: name("new") }];
     assert_eq!(world.batch(2, unlink), (2, None));
 }
@@ -138,7 +137,7 @@ fn coalesced_entries_require_delegation_and_apply_once() {
     let (mut world, delegated_dir, _) = with_two_names(World::new());
     let coalesced = |ino, last_inode| {
         let directories = vec![CoalescedDirectory { ino, changes: 4, at: Timestamp::default() }];
-        vec![Change::Undone(Needs(Coalesced { steps: 6, last_inode, directories }))]
+        vec![Change::Undone(Coalesced { steps: 6, last_inode, directories })]
     };
     let before = world.attributes(delegated_dir).version;
     assert_eq!(world.batch(1, coalesced(ROOT, InodeId(0))), (0, Some(Status::RightLost)));

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::*;
@@ -239,7 +239,7 @@ impl World {
 
     fn raise_to(&mut self, level: u16) {
         let raise = Raise { level: Level::new(level), epoch: self.namespace.map().epoch };
-        self.apply(Command::Raise(Needs(raise))).unwrap();
+        self.apply(Command::Raise(raise)).unwrap();
     }
 
     fn open(&mut self, session: SessionId) {
@@ -250,12 +250,12 @@ impl World {
     pub fn next_inode(&mut self, session: SessionId) -> InodeId {
         let state = self.namespace.session(session).unwrap();
         let (last, bytes) = (state.last_inode, state.reserved);
-        if let Some(block) = state.blocks.0.iter().find(|block| block.last > last) {
+        if let Some(block) = state.blocks.iter().find(|block| block.last > last) {
             return InodeId(block.after.max(last).0 + 1);
         }
 
-        match self.op_of(session, Op::SetReservation { bytes, numbers: Since(10) }) {
-            Ok(OpReply::Reserved { block, .. }) => InodeId(block.0.after.max(last).0 + 1),
+        match self.op_of(session, Op::SetReservation { bytes, numbers: 10 }) {
+            Ok(OpReply::Reserved { block, .. }) => InodeId(block.after.max(last).0 + 1),
             other => panic!("{other:?}"),
         }
     }
@@ -468,6 +468,6 @@ fn commit_of(ino: InodeId, patches: Vec<Patch>, chunks: Vec<ChunkClaim>) -> Writ
         chunks,
         kill_privileges: false,
         written_at: Some(Timestamp::default()),
-        returns_right: false,
+        returns_delegation: false,
     }
 }

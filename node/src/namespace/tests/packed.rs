@@ -2,8 +2,6 @@
 //! from protocol level 17 on for the immutable files that forks share, and from level 25 on for
 //! all.
 
-use dfs_proto::level::Needs;
-
 use super::*;
 
 const FILES: u64 = 100;
@@ -95,7 +93,7 @@ fn defragmenting_changes_nothing() {
 fn fork_resumes_across_level_change() {
     let mut world = World::at_level(16);
     let source = small_files(&mut world);
-    let fork = Op::Fork(Needs(Fork::new(source, (ROOT, name("copy")), None)));
+    let fork = Op::Fork(Fork::new(source, (ROOT, name("copy")), None));
     assert_eq!(world.op_once(fork), Err(Status::Unfinished));
     world.raise_to(17);
     let fork = world.fork(source, ROOT, "copy").unwrap();

@@ -32,7 +32,7 @@ fn report(world: &mut World, node: u64, content: u8) {
     let Some(placed) = world.namespace.placed_chunk(&hash) else { return };
     let (upload_id, length) = (placed.upload_id, placed.length);
     let copies = vec![SizedReplica { hash, upload_id, length, size: length / 4 }];
-    world.apply(Command::Stored(Needs((NodeId(node), copies)))).unwrap();
+    world.apply(Command::Stored { node: NodeId(node), copies }).unwrap();
 }
 
 /// Reports the sizes that the namespace lacks, as holders do after an audit.

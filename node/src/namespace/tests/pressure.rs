@@ -7,7 +7,7 @@ use dfs_proto::wire::internal::MemoryPressure;
 use super::*;
 
 fn report(world: &mut World, node: u64, pressure: MemoryPressure) {
-    world.apply(Command::SetPressure(Needs((NodeId(node), pressure)))).unwrap();
+    world.apply(Command::SetPressure { node: NodeId(node), pressure }).unwrap();
 }
 
 #[test]

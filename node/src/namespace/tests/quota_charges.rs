@@ -33,16 +33,16 @@ fn snapshot(
     text: &str,
     user: Option<u32>,
 ) -> Result<InodeId, Status> {
-    let snap_dir = world.op(Op::OpenSnapshots(Needs(ino)))?.attributes().unwrap().ino;
-    world.op(Op::Fork(Needs(Fork::new(ino, (snap_dir, name(text)), user)))).map(|_| snap_dir)
+    let snap_dir = world.op(Op::OpenSnapshots(ino))?.attributes().unwrap().ino;
+    world.op(Op::Fork(Fork::new(ino, (snap_dir, name(text)), user))).map(|_| snap_dir)
 }
 
 /// Gives up all but `keep` blocks of the session's credit, and requests as much more as possible.
 /// Returns the number of additional blocks granted.
 fn request(world: &mut World, session: SessionId, quota: InodeId, keep: u64) -> u64 {
     let [keep, more] = [keep, u64::MAX].map(|blocks| QuotaUsage { names: 0, blocks });
-    match world.op_of(session, Op::AdjustCredit(Needs(AdjustCredit { quota, keep, more }))) {
-        Ok(OpReply::Credit(Needs(granted))) => granted.blocks,
+    match world.op_of(session, Op::AdjustCredit(AdjustCredit { quota, keep, more })) {
+        Ok(OpReply::Credit(granted)) => granted.blocks,
         other => panic!("{other:?}"),
     }
 }
@@ -136,7 +136,7 @@ fn open_file_of_removed_subtree_counts() {
     world.rename((top, "file"), (below, "file"), RenameMode::NoReplace).unwrap();
     world.remove_tree(top, "below").unwrap();
     world.apply(Command::Reap { inos: vec![below] }).unwrap();
-    world.apply(Command::ChargeOrphans(Needs(vec![file]))).unwrap();
+    world.apply(Command::ChargeOrphans(vec![file])).unwrap();
     assert_eq!(world.quota_usage(top), (1, 8));
     assert_eq!(world.write(file, WriteAt::Offset(4096), b"x"), Err(Status::QuotaExceeded));
     world.reap_all();
@@ -171,7 +171,7 @@ fn pinned_tree_restricts_removals_by_users() {
     let below = world.directory(tree, "below");
     label(&mut world, below, 20).unwrap();
     let removal = |required_owner| {
-        Op::RemoveTree(Needs(RemoveTree { parent: top, name: name("tree"), required_owner }))
+        Op::RemoveTree(RemoveTree { parent: top, name: name("tree"), required_owner })
     };
     let check = |world: &World, user, open| {
         world.namespace.check_pinned_trees(&removal(user), |ino| ino == open)
@@ -199,7 +199,7 @@ fn change_does_not_hide_pinned_tree() {
     label(&mut world, file, 20).unwrap();
     label(&mut world, below, 19).unwrap();
     let removal = RemoveTree { parent: top, name: name("next"), required_owner: Some(7) };
-    let checked = world.namespace.check_pinned_trees(&Op::RemoveTree(Needs(removal)), |_| true);
+    let checked = world.namespace.check_pinned_trees(&Op::RemoveTree(removal), |_| true);
     assert_eq!(checked, Err(Status::NotPermitted));
 }
 

@@ -1,6 +1,5 @@
 //! Tests the accounting and enforcement of directory quotas.
 
-use dfs_proto::level::Needs;
 use dfs_proto::wire::batch::NewName;
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 
@@ -16,16 +15,14 @@ impl World {
         ino: InodeId,
         limits: Option<QuotaLimits>,
     ) -> Result<OpReply, Status> {
-        self.op(Op::SetQuota(Needs(SetQuota { ino, limits, user: None })))
+        self.op(Op::SetQuota(SetQuota { ino, limits, user: None }))
     }
 
     /// The usage of the quota that applies to the directory, as `(entries, blocks)`.
     pub(super) fn quota_usage(&self, ino: InodeId) -> (u64, u64) {
         self.namespace.check_invariants();
-        match self.namespace.query(&Query::Quota(Needs(ino))) {
-            Ok(QueryReply::Quota(Needs(Some(quota)))) => {
-                (quota.counted.names, quota.counted.blocks)
-            }
+        match self.namespace.query(&Query::Quota(ino)) {
+            Ok(QueryReply::Quota(Some(quota))) => (quota.counted.names, quota.counted.blocks),
             other => panic!("{other:?}"),
         }
     }
@@ -74,10 +71,7 @@ fn quota_tracks_entries_and_blocks() {
     world.op(Op::Rmdir { parent: quota_dir, name: name("below") }).unwrap();
     assert_eq!(world.quota_usage(quota_dir), (0, 0));
     world.set_quota(quota_dir, None).unwrap();
-    assert_eq!(
-        world.namespace.query(&Query::Quota(Needs(quota_dir))),
-        Ok(QueryReply::Quota(Needs(None)))
-    );
+    assert_eq!(world.namespace.query(&Query::Quota(quota_dir)), Ok(QueryReply::Quota(None)));
 }
 
 #[test]
@@ -92,7 +86,7 @@ fn forks_count_in_full_and_snapshots_are_exempt() {
     world.set_quota(quota_dir, unlimited()).unwrap();
     let fork = |source, parent, text| {
         let name = name(text);
-        Op::Fork(Needs(Fork { source, parent, name, required_owner: None, is_partial: false }))
+        Op::Fork(Fork { source, parent, name, required_owner: None, is_partial: false })
     };
     world.op(fork(source, quota_dir, "copy")).unwrap();
     let all = (22, 20 * PAGE);
@@ -107,12 +101,12 @@ fn forks_count_in_full_and_snapshots_are_exempt() {
         "a write in the fork adds only its new page"
     );
     // A snapshot does not count until it is moved out of `.snap`.
-    let opened = world.op(Op::OpenSnapshots(Needs(quota_dir))).unwrap();
+    let opened = world.op(Op::OpenSnapshots(quota_dir)).unwrap();
     let OpReply::Entry { attributes: snapshots, .. } = opened else { panic!() };
     world.op(fork(quota_dir, snapshots.ino, "old")).unwrap();
     assert_eq!(world.quota_usage(quota_dir), (22, 21 * PAGE));
     let removed = RemoveTree { parent: quota_dir, name: name("copy"), required_owner: None };
-    world.op(Op::RemoveTree(Needs(removed))).unwrap();
+    world.op(Op::RemoveTree(removed)).unwrap();
     assert_eq!(
         world.quota_usage(quota_dir),
         (0, 0),
@@ -177,8 +171,7 @@ fn rename_transfers_usage_and_quotas_do_not_nest() {
 fn non_root_manages_only_own_quotas() {
     let mut world = World::new();
     let quota_dir = world.directory(ROOT, "top"); // Owned by user 10.
-    let mut set =
-        |user, limits| world.op(Op::SetQuota(Needs(SetQuota { ino: quota_dir, limits, user })));
+    let mut set = |user, limits| world.op(Op::SetQuota(SetQuota { ino: quota_dir, limits, user }));
     assert_eq!(set(Some(11), unlimited()), Err(Status::NotPermitted));
     set(Some(10), unlimited()).unwrap();
     set(Some(10), None).unwrap();
@@ -199,7 +192,7 @@ fn rename_into_snap_dir_never_returns_exdev() {
     let fork = world.directory(quota_dir, "fork");
     let file = world.file_of(fork, "file", 1);
     world.set_quota(quota_dir, unlimited()).unwrap();
-    let opened = world.op(Op::OpenSnapshots(Needs(quota_dir))).unwrap();
+    let opened = world.op(Op::OpenSnapshots(quota_dir)).unwrap();
     let OpReply::Entry { attributes: snapshots, .. } = opened else { panic!() };
     world.op(Op::AcquireWrite { ino: file }).unwrap();
     let moved = world.rename((quota_dir, "fork"), (snapshots.ino, "old"), RenameMode::NoReplace);
@@ -279,7 +272,7 @@ fn delegation_follows_inode_into_quota() {
     assert_eq!(world.namespace.delegations_in_quota(late), [(SESSION, file)]);
     let unlink = Change::Unlink { parent: late, name: name("file") };
     let link = NewName { ino: file, parent: late, name: name("b"), from: None, content: None };
-    assert_eq!(world.batch(1, vec![Change::Name(Needs(link)), unlink]), (2, None));
+    assert_eq!(world.batch(1, vec![Change::Name(link), unlink]), (2, None));
     assert_eq!(world.namespace.delegations_in_quota(late), [(SESSION, late), (SESSION, file)]);
 }
 
@@ -336,7 +329,7 @@ fn quota_is_enforced_and_freed_immediately() {
         required_owner: None,
         is_partial: false,
     };
-    assert_eq!(world.op(Op::Fork(Needs(fork))).map(|_| ()), full);
+    assert_eq!(world.op(Op::Fork(fork)).map(|_| ()), full);
     // A limit below the current usage blocks only operations that add to it.
     world.set_quota(quota_dir, limits(4096, 1)).unwrap();
     assert_eq!(world.write(file, WriteAt::Offset(9 * 4096), b"x").map(|_| ()), full);
@@ -355,7 +348,7 @@ fn write_delegation_requires_quota_headroom() {
     let quota_dir = world.directory(ROOT, "top");
     let file = world.create(quota_dir, "file", NewKind::File).unwrap().ino;
     let acquire = |world: &mut World, ino| match world.op(Op::AcquireWrite { ino }) {
-        Ok(OpReply::WriteRight { granted, .. }) => granted,
+        Ok(OpReply::WriteDelegation { granted, .. }) => granted,
         other => panic!("{other:?}"),
     };
     world.set_quota(quota_dir, limits(300 * MIB, 1 << 20)).unwrap();

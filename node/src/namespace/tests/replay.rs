@@ -16,7 +16,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::wire::codec;
 use dfs_proto::wire::namespace::OpReply;
@@ -45,15 +45,15 @@ struct RecordedLog {
     /// Length and hash of a Raft snapshot of the final state.
     snapshot: (u64, u64),
     /// A Raft snapshot of the initial state. Without one, the namespace is empty.
-    start: Since<31, Bytes>,
+    start: Bytes,
 }
 
 impl RecordedLog {
     fn initial_state(&self) -> Namespace {
-        if self.start.0.is_empty() {
+        if self.start.is_empty() {
             return super::with_small_budget(Namespace::new(self.limits));
         }
-        let namespace = super::load_snapshot(Level::present(), &self.start.0);
+        let namespace = super::load_snapshot(Level::present(), &self.start);
         assert_eq!(namespace.level(), Level::present());
         namespace
     }
@@ -65,7 +65,7 @@ struct RecordedEntry {
     #[serde(with = "serde_bytes")]
     entry: Vec<u8>,
     result: Hashes,
-    level: Since<31, Level>,
+    level: Level,
 }
 
 /// Hashes of an entry's results. Two bytes each are enough, because a regression affects many
@@ -114,7 +114,7 @@ struct Applied {
 
 fn apply(namespace: &mut Namespace, step: &RecordedEntry) -> Applied {
     let entry = codec::decode(&step.entry, RECORDING_BYTES_MAX).expect("a valid entry");
-    let entry = LogEntry { level: step.level.0, ..entry };
+    let entry = LogEntry { level: step.level, ..entry };
     assert_eq!(encode(&entry), step.entry, "the encoding of an entry changed: {entry:?}");
     let reply = namespace.apply(namespace.applied() + 1, &entry);
     let effects = namespace.drain_effects();
@@ -282,14 +282,14 @@ pub(super) fn offer(limits: SpaceLimits, log: &[(u64, LogEntry)]) {
         let Some(entry) = log.next() else { return };
         let _ = namespace.apply(namespace.applied() + 1, entry);
     }
-    let start = Since(super::take_snapshot(&mut namespace).into());
+    let start = super::take_snapshot(&mut namespace).into();
 
     let mut run = RecordedLog { test, limits, steps: Vec::new(), snapshot: (0, 0), start };
     let mut of_kind = BTreeMap::<_, usize>::new();
     // A leader's first entry is a no-op.
     let noop = LogEntry::empty();
     for entry in [&noop].into_iter().chain(log) {
-        let level = Since(entry.level);
+        let level = entry.level;
         let entry = Level::OWN.in_cluster(|| encode(entry));
         let count = of_kind.entry(kind(&entry)).or_default();
         *count += 1;

@@ -2,7 +2,6 @@
 
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::{XattrCondition, XattrName};
 
 use super::*;
@@ -87,7 +86,7 @@ fn replication_factor_is_inherited_at_creation() {
     world.rename((below, "file"), (one, "file"), RenameMode::Replace).unwrap();
     assert_eq!((world.replicas(file), world.replicas(later)), (Some("3".into()), None));
     let fork = Fork::new(one, (ROOT, name("fork")), None);
-    let Ok(OpReply::Entry { attributes, .. }) = world.op(Op::Fork(Needs(fork))) else { panic!() };
+    let Ok(OpReply::Entry { attributes, .. }) = world.op(Op::Fork(fork)) else { panic!() };
     let copied = world.namespace.child(attributes.ino, &name("file")).unwrap();
     let new = world.file_in(attributes.ino, "new");
     assert_eq!((world.replicas(copied), world.replicas(new)), (Some("3".into()), Some("1".into())));
@@ -181,7 +180,7 @@ fn reservations_are_charged_for_all_replicas() {
     assert_eq!(charges, [charges[0], 2 * charges[0], 3 * charges[0]]);
     world.namespace.check_invariants();
     let spare = world.namespace.spare();
-    world.op(Op::SetReservation { bytes: spare, numbers: Since(0) }).unwrap();
+    world.op(Op::SetReservation { bytes: spare, numbers: 0 }).unwrap();
     assert!(world.namespace.reserved(SESSION) <= spare / 3 * 2, "charged for three replicas");
     assert_eq!(world.set_replicas(ROOT, "4"), Err(Status::NoSpace));
 }

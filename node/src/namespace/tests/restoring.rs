@@ -10,8 +10,8 @@ fn exemptions_need_roots_staging_directory_and_nothing_else() {
     let mut world = World::new();
     let staging = world.directory(ROOT, ".dfs-restore");
     let mut created = |op| world.op(op).unwrap().attributes().unwrap().ino;
-    let snapshots = created(Op::OpenSnapshots(Needs(staging)));
-    let snapshot = created(Op::Fork(Needs(Fork::new(staging, (snapshots, name("s")), None))));
+    let snapshots = created(Op::OpenSnapshots(staging));
+    let snapshot = created(Op::Fork(Fork::new(staging, (snapshots, name("s")), None)));
     let ctime = Some(SetTime::At(Timestamp { seconds: 5, nanos: 0 }));
     let backdate = SetAttributes { ctime, ..SetAttributes::default() };
     let exemptions = |world: &mut World| {
@@ -37,12 +37,12 @@ fn a_panic_rolls_back_what_the_header_records_for_saves() {
     let mut world = World::new();
     let savers = vec![member(1, 1).address];
     let state = SavesState { version: 1, savers, ..SavesState::default() };
-    world.apply(Command::SetSaves(Needs(state))).unwrap();
+    world.apply(Command::SetSaves(state)).unwrap();
     world.apply(Command::OpenSession { session: SAVER, is_caching: false }).unwrap();
-    let snapshots = world.op(Op::OpenSnapshots(Needs(ROOT))).unwrap().attributes().unwrap().ino;
-    let recorded = |it: &Namespace| (it.last_change(), it.header.save_snapshots.0.clone());
+    let snapshots = world.op(Op::OpenSnapshots(ROOT)).unwrap().attributes().unwrap().ino;
+    let recorded = |it: &Namespace| (it.last_change(), it.header.save_snapshots.clone());
     for text in ["monday", ".dfs-save-1"] {
-        let op = Op::Fork(Needs(Fork::new(ROOT, (snapshots, name(text)), None)));
+        let op = Op::Fork(Fork::new(ROOT, (snapshots, name(text)), None));
         let command = Command::Request {
             session: SAVER,
             number: RequestNumber(world.namespace.applied()),

@@ -76,7 +76,7 @@ fn commit_caches_outcome_per_file() {
         small(foreign, b"foreign"),
         small(InodeId(999), b"gone"),
         commit_of(last, vec![chunk_patch(start, &claim)], vec![claim]),
-        WritebackCommit { returns_right: true, ..small(last, b"last") },
+        WritebackCommit { returns_delegation: true, ..small(last, b"last") },
     ];
     let lost = Status::RightLost;
     let stale = Status::Stale;
@@ -169,7 +169,7 @@ fn extreme_request_numbers_leak_no_outcomes() {
         number: RequestNumber(number),
         answered_below: RequestNumber(answered_below),
         oldest_open_upload: u64::MAX,
-        op: Op::SetReservation { bytes: 0, numbers: Since(0) },
+        op: Op::SetReservation { bytes: 0, numbers: 0 },
     };
     let last = u64::MAX;
     assert_eq!(world.apply(request(last, last - 1)), Err(Status::InvalidArgument));
@@ -187,13 +187,16 @@ fn suspension_lasts_until_the_client_knows_of_every_revocation() {
     files.iter().for_each(|&ino| _ = world.op(Op::AcquireWrite { ino }).unwrap());
     let [first, second] = files.map(|ino| {
         assert_eq!(world.namespace.writer(ino), Some(SESSION));
-        world.apply(Command::Revoke(Needs((SESSION, vec![ino, ROOT])))).unwrap();
+        world.apply(Command::Revoke { session: SESSION, inos: vec![ino, ROOT] }).unwrap();
         world.namespace.suspension(SESSION).unwrap()
     });
     assert_eq!(second.revoked, files);
-    assert_eq!(world.apply(Command::Resume(Needs((SESSION, first.index)))), Err(Status::Conflict));
+    assert_eq!(
+        world.apply(Command::Resume { session: SESSION, index: first.index }),
+        Err(Status::Conflict)
+    );
     assert_eq!(world.op(Op::AcquireWrite { ino: files[0] }), Err(crate::namespace::SUSPENDED));
-    world.apply(Command::Resume(Needs((SESSION, second.index)))).unwrap();
+    world.apply(Command::Resume { session: SESSION, index: second.index }).unwrap();
     world.op(Op::AcquireWrite { ino: files[0] }).unwrap();
 }
 

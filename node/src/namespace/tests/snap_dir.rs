@@ -6,11 +6,11 @@ use dfs_test_support::posix::acl_with_user;
 use super::*;
 
 fn open_snap_dir(world: &mut World, directory: InodeId) -> InodeId {
-    world.op(Op::OpenSnapshots(Needs(directory))).unwrap().attributes().unwrap().ino
+    world.op(Op::OpenSnapshots(directory)).unwrap().attributes().unwrap().ino
 }
 
 fn is_delegated(world: &mut World, ino: InodeId) -> bool {
-    matches!(world.op(Op::AcquireWrite { ino }), Ok(OpReply::WriteRight { granted: true, .. }))
+    matches!(world.op(Op::AcquireWrite { ino }), Ok(OpReply::WriteDelegation { granted: true, .. }))
 }
 
 #[test]
@@ -19,7 +19,7 @@ fn level_23_admits_directories_and_drops_empty_snap_dir() {
     let source = world.directory(ROOT, "source");
     let other = world.directory(ROOT, "other");
     world.create(source, "file", NewKind::File).unwrap();
-    let opened = world.op(Op::OpenSnapshots(Needs(source)));
+    let opened = world.op(Op::OpenSnapshots(source));
     let Ok(OpReply::Entry { attributes: Attributes { ino, .. }, .. }) = opened else { panic!() };
     for mode in [RenameMode::Replace, RenameMode::Exchange] {
         let replaced = world.rename((ROOT, "other"), (source, ".snap"), mode);
@@ -28,21 +28,21 @@ fn level_23_admits_directories_and_drops_empty_snap_dir() {
     let moved = world.rename((source, "file"), (ino, "file"), RenameMode::Replace);
     assert_eq!(moved, Err(Status::NotPermitted));
     let granted = world.op(Op::AcquireWrite { ino });
-    assert!(matches!(granted, Ok(OpReply::WriteRight { granted: false, .. })));
+    assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: false, .. })));
     assert!(world.rename((ROOT, "other"), (ino, "other"), RenameMode::Replace).is_ok());
     assert_eq!(world.attributes(other).parent, ino);
     let remove = Op::Rmdir { parent: source, name: name(".snap") };
     assert_eq!(world.op(remove.clone()), Err(Status::NotEmpty));
     let acquire = Op::AcquireWrite { ino: source };
     let granted = world.op(acquire.clone());
-    assert!(matches!(granted, Ok(OpReply::WriteRight { granted: false, .. })));
+    assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: false, .. })));
     // An empty `.snap` is removed when a session acquires the directory delegation.
     world.remove_tree(ino, "other").unwrap();
     let granted = world.op(acquire.clone());
-    assert!(matches!(granted, Ok(OpReply::WriteRight { granted: true, .. })));
+    assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: true, .. })));
     assert_eq!(world.namespace.child(source, &name(".snap")), None);
     world.namespace.check_invariants();
-    world.op(Op::OpenSnapshots(Needs(source))).unwrap();
+    world.op(Op::OpenSnapshots(source)).unwrap();
     assert_eq!(world.op(remove), Ok(OpReply::Done));
     world.namespace.check_invariants();
     assert_eq!(world.op(Op::Rmdir { parent: ROOT, name: name("source") }), Err(Status::NotEmpty));

@@ -57,7 +57,7 @@ impl World {
 
     /// Requests a writeback reservation. Returns the bytes granted.
     fn reserve_for_session(&mut self, bytes: u64) -> u64 {
-        match self.op(Op::SetReservation { bytes, numbers: Since(0) }) {
+        match self.op(Op::SetReservation { bytes, numbers: 0 }) {
             Ok(OpReply::Reserved { bytes, .. }) => bytes,
             other => panic!("{other:?}"),
         }
@@ -250,7 +250,7 @@ fn reserved_writeback_always_commits() {
     assert!(bytes - left <= charge_max && bytes - left > 100_000);
     assert!(world.namespace.spare() > 0, "the rest of the reservation can still be used");
     world.unlink(&link).unwrap();
-    world.op(Op::SetReservation { bytes: 0, numbers: Since(0) }).unwrap();
+    world.op(Op::SetReservation { bytes: 0, numbers: 0 }).unwrap();
     world.write(files[0], WriteAt::Offset(0), &[1; 4000]).unwrap();
     world.namespace.check_invariants();
 }
@@ -262,7 +262,7 @@ fn commit_cannot_use_other_sessions_reservations() {
     world.op(Op::AcquireWrite { ino }).unwrap();
     // Another session has reserved all that is left.
     world.open(OTHER);
-    world.op_of(OTHER, Op::SetReservation { bytes: u64::MAX, numbers: Since(0) }).unwrap();
+    world.op_of(OTHER, Op::SetReservation { bytes: u64::MAX, numbers: 0 }).unwrap();
     let mut commit = |slot: u64| {
         let claim = large(1 + slot);
         let patches = vec![chunk_patch(WriteAt::Offset(slot * SLOT), &claim)];

@@ -7,11 +7,11 @@ use super::*;
 
 fn stage(world: &mut World, parent: InodeId, text: &str) -> Result<InodeId, Status> {
     let new = StageFile { parent, name: name(text), mode: 0o666, umask: 0o022, uid: 5, gid: 6 };
-    Ok(world.op(Op::StageFile(Needs(new)))?.attributes().unwrap().ino)
+    Ok(world.op(Op::StageFile(new))?.attributes().unwrap().ino)
 }
 
 fn publish(world: &mut World, ino: InodeId, parent: InodeId, replaces: bool) -> Result<(), Status> {
-    let result = world.op(Op::Publish(Needs(Publish { ino, parent, name: name("f"), replaces })));
+    let result = world.op(Op::Publish(Publish { ino, parent, name: name("f"), replaces }));
     world.namespace.check_invariants();
     result.map(drop)
 }
@@ -26,7 +26,7 @@ fn replacement_in_a_fork_keeps_the_permissions_and_spares_the_source() {
     let world = &mut World::new();
     let source = world.directory(ROOT, "source");
     let old = world.create_with(source, "f", NewKind::File, 0o4600, 0).unwrap();
-    let fork = world.op(Op::Fork(Needs(Fork::new(source, (ROOT, name("fork")), None)))).unwrap();
+    let fork = world.op(Op::Fork(Fork::new(source, (ROOT, name("fork")), None))).unwrap();
     let fork = fork.attributes().unwrap().ino;
     let ino = stage(world, fork, "f").unwrap();
     assert_eq!(publish(world, ino, fork, false), Err(Status::Exists));
@@ -72,7 +72,7 @@ fn only_a_whole_file_is_published_and_never_over_a_directory() {
 #[test]
 fn a_staged_tree_is_freed_except_for_what_has_left_it() {
     let world = &mut World::new();
-    let root = world.op(Op::StageTree(Needs(()))).unwrap().attributes().unwrap().ino;
+    let root = world.op(Op::StageTree).unwrap().attributes().unwrap().ino;
     let inner = world.namespace.child(root, &staged_tree_name()).unwrap();
     let [kept, dropped] = ["kept", "dropped"].map(|text| world.directory(inner, text));
     let (from_name, to_name, mode) = (name("kept"), name("kept"), RenameMode::Replace);

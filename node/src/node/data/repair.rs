@@ -18,7 +18,6 @@ use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement;
 use dfs_proto::compression::{COMPRESSION_SINCE, RATIO_MAX, StoredChunk};
 use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -175,8 +174,8 @@ impl Repair {
 
     /// Whether another node may pull `length` bytes now. Also tells it of client traffic here.
     pub fn admit_pull(&mut self, io: &mut Io, puller: NodeId, length: u64) -> bool {
-        if io.map.level.0 >= LOCALITY_SINCE && self.pacing.should_notify(io.now, puller) {
-            let request = Request::PaceRebalancing(Needs(()));
+        if io.map.level >= LOCALITY_SINCE && self.pacing.should_notify(io.now, puller) {
+            let request = Request::PaceRebalancing;
             io.request(puller, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
         }
         self.budget.admit(io.now, length)
@@ -266,7 +265,7 @@ impl Repair {
         self.pressure_report_after = io.now + limits::LEADER_RETRY;
         propose_pressure(io, metadata, io.id, pressure);
         if let Some(leader) = metadata.leader().filter(|&leader| leader != io.id) {
-            let request = Request::Pressure(Needs(pressure));
+            let request = Request::Pressure(pressure);
             io.request(leader, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
         }
     }
@@ -304,13 +303,13 @@ impl Repair {
                 continue;
             }
             for orders in orders.chunks(limits::CHUNK_ITEMS_MAX) {
-                let request = Request::Copy(Needs(orders.to_vec()));
+                let request = Request::Copy(orders.to_vec());
                 io.request(node, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }
         for (node, copies) in self.planner.take_reminders(REMINDERS_MIN) {
             for copies in copies.chunks(limits::CHUNK_ITEMS_MAX) {
-                let request = Request::Keep(Needs(copies.to_vec()));
+                let request = Request::Keep(copies.to_vec());
                 let purpose = Purpose::Keep { node, copies: copies.to_vec() };
                 io.request(node, request, purpose, limits::ATTEMPT_TIMEOUT);
             }
@@ -381,7 +380,7 @@ impl Repair {
         // A signalled node would have to pass the replica on, so it takes only what would otherwise
         // be lost. Leaders of older releases wait for full replication.
         let is_endangered = count_replicas(&io.map, placed.holders) == 0;
-        if io.is_signalled && !is_endangered && io.map.level.0 >= LOGGED_SHUTDOWN_SINCE {
+        if io.is_signalled && !is_endangered && io.map.level >= LOGGED_SHUTDOWN_SINCE {
             return;
         }
         // If the replica does not fit alongside the pulls in flight, the next scan plans it again
@@ -389,7 +388,7 @@ impl Repair {
         // so with no other pull in flight it relies on the leader's order.
         let saving = match has_namespace {
             true => namespace.saving_of(&hash),
-            false if self.pulls.is_empty() && io.map.level.0 >= COMPRESSION_SINCE => {
+            false if self.pulls.is_empty() && io.map.level >= COMPRESSION_SINCE => {
                 u64::from(length - length / RATIO_MAX as u32)
             }
             false => 0,
@@ -556,11 +555,11 @@ impl Repair {
         };
         let sized: Vec<SizedReplica> = items.iter().filter_map(to_replica).collect();
         let has_sizes =
-            io.map.level.0 >= COMPRESSION_SINCE && sized.iter().any(|copy| copy.size < copy.length);
+            io.map.level >= COMPRESSION_SINCE && sized.iter().any(|copy| copy.size < copy.length);
         let copies = sized.iter().map(|&copy| copy.into()).collect();
         if leader == io.id {
             let command = match has_sizes {
-                true => Command::Stored(Needs((io.id, sized))),
+                true => Command::Stored { node: io.id, copies: sized },
                 false => Command::Copied { node: io.id, copies },
             };
             // The proposed entry is in this node's log, at the last index or before.
@@ -570,8 +569,7 @@ impl Repair {
             }
             return;
         }
-        let request =
-            if has_sizes { Request::Stored(Needs(sized)) } else { Request::Copied { copies } };
+        let request = if has_sizes { Request::Stored(sized) } else { Request::Copied { copies } };
         let timeout = limits::ATTEMPT_TIMEOUT;
         if !io.request(leader, request, Purpose::AnnounceReplicas, timeout) {
             self.on_announcing_failed(io.now);
@@ -731,7 +729,7 @@ pub(crate) fn propose_pressure(
     pressure: MemoryPressure,
 ) {
     if metadata.leader_term().is_some() {
-        let command = Command::SetPressure(Needs((node, pressure)));
+        let command = Command::SetPressure { node, pressure };
         metadata.propose_task(io, LeaderTask::SetPressure(node), command);
     }
 }

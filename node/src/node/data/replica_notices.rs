@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::internal::split_receipts;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, NodeId};
@@ -132,20 +131,20 @@ impl ReplicaNotices {
         for (node, copies) in keeps {
             for copies in copies.chunks(limits::CHUNK_ITEMS_MAX) {
                 let purpose = Purpose::Keep { node, copies: copies.to_vec() };
-                let request = Request::Keep(Needs(copies.to_vec()));
+                let request = Request::Keep(copies.to_vec());
                 io.request(node, request, purpose, limits::ATTEMPT_TIMEOUT);
             }
         }
         for (node, copies) in to_compress {
             for copies in copies.chunks(limits::CHUNK_ITEMS_MAX) {
                 let purpose = Purpose::Keep { node, copies: copies.to_vec() };
-                let request = Request::Compress(Needs(copies.to_vec()));
+                let request = Request::Compress(copies.to_vec());
                 io.request(node, request, purpose, limits::ATTEMPT_TIMEOUT);
             }
         }
         for (node, orders) in orders {
             for orders in orders.chunks(limits::CHUNK_ITEMS_MAX) {
-                let request = Request::Copy(Needs(orders.to_vec()));
+                let request = Request::Copy(orders.to_vec());
                 io.request(node, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }

@@ -36,7 +36,6 @@ use bytes::Bytes;
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::compression::{COMPRESSION_SINCE, StoredChunk};
 use dfs_proto::internal::REWRITES_SINCE;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -147,7 +146,7 @@ impl Storage {
     ) {
         let namespace = &metadata.namespace;
         // Where clients cannot ask for a grant, a reservation counts as one.
-        let lacks_grants = io.level_of(reply_to.link).min(io.map.level.0) < REWRITES_SINCE;
+        let lacks_grants = io.level_of(reply_to.link).min(io.map.level) < REWRITES_SINCE;
         let is_reserved = |upload: &CompressedUpload| {
             lacks_grants && namespace.reserved(upload.upload_id.session) >= upload.length.into()
         };
@@ -157,10 +156,10 @@ impl Storage {
                     CompressedUpload { epoch, hash, upload_id, length: payload.len() as u32 };
                 self.put(io, namespace, &upload, payload, is_reserved(&upload))
             }
-            Request::PutCompressed(Needs(upload)) => {
+            Request::PutCompressed(upload) => {
                 self.put(io, namespace, &upload, payload, is_reserved(&upload))
             }
-            Request::PutGranted(Needs(upload)) => self.put(io, namespace, &upload, payload, true),
+            Request::PutGranted(upload) => self.put(io, namespace, &upload, payload, true),
             Request::PutExisting { epoch, hash, upload_id } => self
                 .check_placement(io, epoch, &hash)
                 .and_then(|()| self.chunks.upload(io.now, hash, upload_id, None))
@@ -219,7 +218,7 @@ impl Storage {
         match part {
             Ok((Part { range, total, proof, bytes }, is_compressed)) => {
                 let response = match is_compressed {
-                    true => Response::Compressed(Needs(CompressedPart { range, total, proof })),
+                    true => Response::Compressed(CompressedPart { range, total, proof }),
                     false => Response::Bytes { range, total, proof },
                 };
                 io.reply(reply_to, Ok(response), bytes);
@@ -254,7 +253,7 @@ impl Storage {
 
     /// Announces the size of a recorded replica, if it is compressed.
     fn announce_size(&mut self, io: &Io, hash: ChunkHash, upload_id: UploadId) {
-        if io.map.level.0 >= COMPRESSION_SINCE && self.chunks.is_compressed(&hash) {
+        if io.map.level >= COMPRESSION_SINCE && self.chunks.is_compressed(&hash) {
             self.repair.announce_size(io.now, hash, upload_id);
         }
     }
@@ -272,7 +271,7 @@ impl Storage {
                     false => namespace.saving_of(hash) > 0,
                 };
                 let is_recorded = placed.holders.contains(&io.id);
-                if is_news && is_recorded && io.map.level.0 >= COMPRESSION_SINCE {
+                if is_news && is_recorded && io.map.level >= COMPRESSION_SINCE {
                     self.repair.announce_size(io.now, *hash, placed.upload_id);
                 }
             }
@@ -585,7 +584,7 @@ impl Storage {
                         *verdict = Verdict::Pending;
                     }
                 }
-                Verdict::Wanted(Needs(live)) => {
+                Verdict::Wanted(live) => {
                     if let Some(length) = self.chunks.length(&hash) {
                         self.repair.announce_held(hash, live, length);
                     }
@@ -758,11 +757,11 @@ pub(crate) fn claims_of(command: &Command) -> Vec<&ChunkClaim> {
     let Command::Request { op, .. } = command else { return Vec::new() };
     match op {
         Op::Write { chunks, .. }
-        | Op::WriteIf(Needs(WriteIf { chunks, .. }))
+        | Op::WriteIf(WriteIf { chunks, .. })
         | Op::Compact { chunks, .. } => chunks.iter().collect(),
         Op::Commit(commits) => commits.iter().flat_map(|commit| &commit.chunks).collect(),
-        Op::CompactFiles(files) => files.0.iter().flat_map(|file| &file.chunks).collect(),
-        Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
+        Op::CompactFiles(files) => files.iter().flat_map(|file| &file.chunks).collect(),
+        Op::Batch(batch) | Op::XattrBatch { batch, .. } => {
             batch.steps.iter().filter_map(|step| step.change.chunk()).collect()
         }
         _ => Vec::new(),

@@ -2,7 +2,6 @@
 //! [`crate::node::membership::claims`].
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, NodeId};
@@ -25,7 +24,7 @@ impl Node {
         }
         let response = match self.io.cluster {
             ClusterId(0) => Response::Done,
-            _ => Response::Counterclaim(Needs(self.own_claim())),
+            _ => Response::Counterclaim(self.own_claim()),
         };
         self.io.reply(reply_to, Ok(response), Bytes::new());
         self.on_rival(claim);
@@ -46,7 +45,7 @@ impl Node {
         // so the claimant should report a conflict.
         let own = self.own_claim();
         let response = match (own.contents, claim.contents) {
-            (ClusterContents::Files, ClusterContents::Files) => Response::Counterclaim(Needs(own)),
+            (ClusterContents::Files, ClusterContents::Files) => Response::Counterclaim(own),
             _ => Response::Done,
         };
         self.io.reply(reply_to, Ok(response), Bytes::new());
@@ -140,9 +139,9 @@ impl Node {
             Some(leader) => leader.members.contact(to).map(|it| it.load.metadata_report.level),
             None => self.io.leader_level.and_then(|(node, level)| (node == to).then_some(level)),
         };
-        let level = reported.unwrap_or_default().max(self.io.map.level.0);
+        let level = reported.unwrap_or_default().max(self.io.map.level);
         if level.min(self.io.config.level) >= CLAIMS_SINCE {
-            let request = Request::Rival(Needs(claim.clone()));
+            let request = Request::Rival(claim.clone());
             self.io.request(to, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
         }
     }

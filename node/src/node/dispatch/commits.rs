@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::internal::{BACKLOG_SINCE, avoidable_bytes};
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
@@ -139,7 +138,7 @@ impl Node {
     /// Injected bug: this newer release applies an entry differently from older ones.
     fn inject_divergence(&mut self, command: &Command) {
         let namespace = &mut self.metadata.namespace;
-        match (self.io.config.sabotage, command) {
+        match (self.io.config.injected_bug, command) {
             (Some(InjectedBug::RuleWithoutLevel), Command::Reap { .. }) => {
                 namespace.corrupt_for_test()
             }
@@ -180,13 +179,13 @@ impl Node {
         if reports_backlog
             && let Ok(Response::OpReply { replied, grants, term, epoch, .. }) = response
         {
-            response = Ok(Response::Backlogged(Needs((replied, grants, term, epoch))));
+            response = Ok(Response::Backlogged { replied, grants, term, epoch });
         } else if let Some(inodes) = relinked
-            && self.io.level_of(reply_to.link).min(self.io.map.level.0) >= RELINKED_SINCE
+            && self.io.level_of(reply_to.link).min(self.io.map.level) >= RELINKED_SINCE
             && let Ok(Response::OpReply { replied, directories, grants, term, epoch }) = response
         {
             let relinks = Relinks { inodes, directories, term, epoch };
-            response = Ok(Response::Relinked(Needs((replied, grants, relinks))));
+            response = Ok(Response::Relinked { replied, grants, relinks });
         }
         self.io.reply(reply_to, response, Bytes::new());
     }
@@ -214,13 +213,13 @@ impl Node {
                     Some(leader) => leader.generation(*session),
                     None => 0,
                 };
-                let rights_max = self.leading.as_ref().map_or(0, Leader::delegations_max);
-                Response::Renewed { term, epoch, time: self.cluster_time(), era, rights_max }
+                let delegations_max = self.leading.as_ref().map_or(0, Leader::delegations_max);
+                Response::Renewed { term, epoch, time: self.cluster_time(), era, delegations_max }
             }
             // `Copied` records a node's new replicas, and the reply promises that they are logged
             // at or before `index`. Use the last log index, not this entry's: the request being
             // answered may be a retry that lists more replicas and is in a later entry.
-            Command::Copied { .. } | Command::Stored(_) => {
+            Command::Copied { .. } | Command::Stored { .. } => {
                 Response::Copied { index: self.metadata.last_index() }
             }
             Command::SetMember(member) if member.state == MemberState::Live => {

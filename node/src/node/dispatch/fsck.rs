@@ -2,7 +2,6 @@
 //! this node. A data node has no namespace, so it queries the leader.
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::limits::{ATTEMPT_TIMEOUT, COMMAND_VISITS_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
@@ -77,7 +76,7 @@ impl Node {
         let chunks = &self.storage.chunks;
         let (request, query) = match check {
             Check::Missing { after, .. } => {
-                let check = Check::RecordedOn(Needs((self.io.id, *after)));
+                let check = Check::RecordedOn { node: self.io.id, after: *after };
                 (Request::Fsck(check), FsckQuery::Recorded)
             }
             Check::Unreferenced { after, .. } => {

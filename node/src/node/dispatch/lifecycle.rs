@@ -339,9 +339,9 @@ impl Node {
                 None => {
                     let map = self.metadata.namespace.map();
                     let voters = map.voters.clone();
-                    let trees = map.trees.0.clone();
-                    let trees = trees.into_iter().collect();
-                    self.metadata.namespace.set_voters(index, voters, trees);
+                    let metadata_nodes = map.metadata_nodes.clone();
+                    let metadata_nodes = metadata_nodes.into_iter().collect();
+                    self.metadata.namespace.set_voters(index, voters, metadata_nodes);
                 }
             }
         }

@@ -1,7 +1,6 @@
 //! Builds the status and activity reports for `dfs status`, `dfs top` and the status page.
 
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::activity::{NodeActivity, Waiting};
@@ -27,14 +26,13 @@ impl Node {
         let findings =
             self.leading.as_ref().map(|leader| leader.findings(io, &self.metadata, &self.storage));
         let mut findings = findings.unwrap_or_else(|| self.storage.repair.findings());
-        findings.namespace_bytes_max = Since(namespace.reported_metadata_limit());
-        findings.compression_saving = Since(namespace.compression_saving());
+        findings.namespace_bytes_max = namespace.reported_metadata_limit();
+        findings.compression_saving = namespace.compression_saving();
         let members = io.map.members.iter().map(|member| member.id);
-        findings.departed = Since(members.filter(|&id| namespace.died_while_leaving(id)).collect());
-        findings.saves = Since(self.saves_status().map(Box::new));
+        findings.departed = members.filter(|&id| namespace.died_while_leaving(id)).collect();
+        findings.saves = self.saves_status().map(Box::new);
         let conflict = self.rival.conflict(io.now);
-        findings.conflicting_cluster =
-            Since(conflict.map(|claim| (claim.cluster, claim.join_at.clone())));
+        findings.conflicting_cluster = conflict.map(|claim| (claim.cluster, claim.join_at.clone()));
         StatusReport {
             cluster: io.cluster,
             node: io.id,
@@ -68,13 +66,13 @@ impl Node {
             voters: io.map.voters.len(),
             repair: self.storage.repair.report(),
             recovery: recovery_report(io, &self.metadata, self.leaderless()),
-            trees: Since(ClusterMetadataReport {
+            metadata: ClusterMetadataReport {
                 level: namespace.level(),
                 skipped: self.metadata.checkpoints.skipped,
                 differ: self.metadata.checkpoints.has_no_majority,
-                is_store: Since(self.is_ready() && self.metadata.data_node.is_some()),
-            }),
-            findings: Since(findings),
+                is_data_node: self.is_ready() && self.metadata.data_node.is_some(),
+            },
+            findings,
         }
     }
 
@@ -113,9 +111,9 @@ impl Node {
             resident: 0,
             scrubbed: ScrubStats::default(),
             silent_ms: None,
-            tree: Default::default(),
-            is_store: Since(!self.io.map.is_metadata_node(node)),
-            unreplicated_chunks: Since(self.metadata.namespace.unreplicated_on(node)),
+            metadata: Default::default(),
+            is_data_node: !self.io.map.is_metadata_node(node),
+            unreplicated_chunks: self.metadata.namespace.unreplicated_on(node),
             member: Member { zone: member.given_zone().into(), ..member.clone() },
         };
         if node == self.io.id {
@@ -126,7 +124,7 @@ impl Node {
                 resident: self.resident,
                 scrubbed: self.storage.chunks.scrubbed(),
                 silent_ms: Some(0),
-                tree: Since(self.metadata.namespace_report(&self.io)),
+                metadata: self.metadata.namespace_report(&self.io),
                 ..base
             };
         }
@@ -139,8 +137,15 @@ impl Node {
                 let silence = alive_at.map(|at| self.io.now.since(at));
                 let silent_ms = silence.map(|silence| silence.as_millis() as u64);
                 let Load { stored, chunks, resident, scrubbed, metadata_report, .. } = contact.load;
-                let tree = Since(metadata_report);
-                MemberReport { stored, chunks, resident, scrubbed, silent_ms, tree, ..base }
+                MemberReport {
+                    stored,
+                    chunks,
+                    resident,
+                    scrubbed,
+                    silent_ms,
+                    metadata: metadata_report,
+                    ..base
+                }
             }
             None => base,
         }

@@ -17,7 +17,6 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Lane, LinkId, ProcessKind};
 use dfs_proto::status::Status;
@@ -67,10 +66,10 @@ impl Node {
                     if let Request::Rejoin { old_cluster, join_at } = request {
                         return self.on_older_claim(reply_to, old_cluster, join_at);
                     }
-                    if let Request::Claim(Needs(claim)) = request {
+                    if let Request::Claim(claim) = request {
                         return self.on_claim(reply_to, claim);
                     }
-                    if let Request::ClaimFormer(Needs((claim, known))) = request {
+                    if let Request::ClaimFormer { claim, addresses: known } = request {
                         return self.on_former_claim(reply_to, claim, &known);
                     }
                     let is_public = matches!(
@@ -129,7 +128,7 @@ impl Node {
                 let cluster = self.io.cluster;
                 let state = self.formation.cluster_state(cluster);
                 match self.saver.is_some() && self.io.level_of(reply_to.link) >= SAVES_SINCE {
-                    true => Response::SurveyedSaver(Needs((cluster, state))),
+                    true => Response::SurveyedSaver { cluster, state },
                     false => Response::Surveyed { cluster, state },
                 }
             }
@@ -193,7 +192,7 @@ impl Node {
                 self.storage.on_debug(&mut self.io, &self.metadata, reply_to, action)
             }
             Request::Fsck(check) => self.on_check(reply_to, check),
-            Request::SlowNode(Needs(node)) => {
+            Request::SlowNode(node) => {
                 self.probes.on_report(self.io.now, node);
                 self.io.reply_done(reply_to);
             }
@@ -202,8 +201,8 @@ impl Node {
             }
             Request::Put { upload_id, .. }
             | Request::PutExisting { upload_id, .. }
-            | Request::PutCompressed(Needs(CompressedUpload { upload_id, .. }))
-            | Request::PutGranted(Needs(CompressedUpload { upload_id, .. }))
+            | Request::PutCompressed(CompressedUpload { upload_id, .. })
+            | Request::PutGranted(CompressedUpload { upload_id, .. })
                 if upload_id.session != session =>
             {
                 self.fail(reply_to, Status::InvalidArgument);
@@ -233,7 +232,7 @@ impl Node {
         // link, its end would look like the exit of the client's process.
         if self.io.is_newest_request(session, reply_to.request) {
             self.on_session_link(session, reply_to.link, reply_to.request);
-        } else if matches!(request, Request::ReturnRights { .. }) {
+        } else if matches!(request, Request::ReturnDelegations { .. }) {
             // Ignore a request to return delegations if a newer request has overtaken it: the same
             // delegations may have been granted again since. At worst, the leader later recalls
             // delegations that the session no longer has, which is harmless.
@@ -246,13 +245,13 @@ impl Node {
 
         match request {
             Request::OpenSession { .. }
-            | Request::OpenEarlySession(_)
+            | Request::OpenEarlySession
             | Request::OpenLibrarySession(_) => self.on_open_session(reply_to, session, request),
-            Request::SetReconnecting(_) => self.on_set_reconnecting(reply_to, session),
-            Request::Evict(Needs(client)) => self.on_evict(reply_to, client),
+            Request::SetReconnecting => self.on_set_reconnecting(reply_to, session),
+            Request::Evict(client) => self.on_evict(reply_to, client),
             Request::EndSession => self.propose_for(reply_to, Command::EndSession { session }),
-            Request::Resume(Needs(index)) => {
-                self.propose_for(reply_to, Command::Resume(Needs((session, index))))
+            Request::Resume(index) => {
+                self.propose_for(reply_to, Command::Resume { session, index })
             }
             Request::Renew { answered_below, oldest_open_upload, term, committing_recalls } => {
                 let renewal = RenewAfter {
@@ -264,10 +263,8 @@ impl Node {
                 };
                 self.on_read(reply_to, Read::Renew(session, renewal));
             }
-            Request::RenewAfter(Needs(renewal)) => {
-                self.on_read(reply_to, Read::Renew(session, renewal))
-            }
-            Request::WriteRefused(_) => {
+            Request::RenewAfter(renewal) => self.on_read(reply_to, Read::Renew(session, renewal)),
+            Request::WriteRefused => {
                 let Some(leader) = &mut self.leading else {
                     return self.fail(reply_to, Status::NotLeader);
                 };
@@ -290,16 +287,16 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
-            Request::Query(Query::SaveNow(Needs(index))) => self.on_save_request(reply_to, index),
+            Request::Query(Query::SaveNow(index)) => self.on_save_request(reply_to, index),
             Request::Query(query) => self.on_read(reply_to, Read::query(session, query)),
-            Request::Inspect(Needs((query, freshness))) => {
+            Request::Inspect { query, freshness } => {
                 let if_delegated = IfDelegated::Recall(freshness);
                 self.on_read(reply_to, Read::Query { session, query, if_delegated })
             }
-            Request::SetRevokeDelay(Needs(millis)) => {
-                self.propose_for(reply_to, Command::SetRevokeDelay(Needs((session, millis))))
+            Request::SetRevokeDelay(millis) => {
+                self.propose_for(reply_to, Command::SetRevokeDelay { session, delay_ms: millis })
             }
-            Request::RecallProgress(Needs((term, numbers))) => {
+            Request::RecallProgress { term, numbers } => {
                 if let Some(leader) = &mut self.leading {
                     leader.caching().on_recall_progress(self.io.now, session, term, &numbers);
                 }
@@ -318,13 +315,13 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
-            Request::ReturnRights { rights } => {
+            Request::ReturnDelegations { delegations } => {
                 if let Some(leader) = &mut self.leading {
-                    leader.caching().on_delegations_returned(session, &rights);
+                    leader.caching().on_delegations_returned(session, &delegations);
                 }
                 self.io.reply_done(reply_to);
             }
-            Request::Describe(Needs(description)) => {
+            Request::Describe(description) => {
                 let Some(leader) = &mut self.leading else {
                     return self.fail(reply_to, Status::NotLeader);
                 };
@@ -334,16 +331,14 @@ impl Node {
                     Err(status) => self.fail(reply_to, status),
                 }
             }
-            Request::Sessions(Needs(ino)) => {
-                self.on_read(reply_to, Read::Sessions { session, ino })
-            }
+            Request::Sessions(ino) => self.on_read(reply_to, Read::Sessions { session, ino }),
             Request::Crowded(_) if self.leading.is_none() => self.fail(reply_to, Status::NotLeader),
-            Request::Crowded(Needs(nodes)) => {
+            Request::Crowded(nodes) => {
                 let crowded = crowded_among(&self.metadata.namespace, nodes);
-                self.io.reply(reply_to, Ok(Response::Crowded(Needs(crowded))), Bytes::new());
+                self.io.reply(reply_to, Ok(Response::Crowded(crowded)), Bytes::new());
             }
             Request::Shutdown => self.on_shutdown(reply_to),
-            Request::ShutdownUnsaved(_) => {
+            Request::ShutdownUnsaved => {
                 self.leading.iter_mut().for_each(|leader| leader.saves.final_save.is_waived = true);
                 self.on_shutdown(reply_to)
             }
@@ -424,14 +419,7 @@ impl Node {
                 self.joining.saw_unknown_node = true;
                 self.fail(reply_to, Status::NotMember);
             }
-            Request::Ping {
-                term,
-                epoch,
-                sent,
-                low_on_space,
-                tree: Since(tree),
-                standing: Since(standing),
-            } => {
+            Request::Ping { term, epoch, sent, low_on_space, directive, membership } => {
                 if term >= self.metadata.term(&self.io) {
                     (self.watch.last_contact, self.watch.pinged) = (now, now);
                     if self.is_ready() {
@@ -440,8 +428,8 @@ impl Node {
                             if is_data_node { HEARTBEAT_LATE_DATA_NODE } else { HEARTBEAT_LATE };
                         self.joining.on_heartbeat(now, late);
                     }
-                    self.metadata.on_divergence_order(node, tree);
-                    self.on_role_assigned(node, term, standing);
+                    self.metadata.on_divergence_order(node, directive);
+                    self.on_role_assigned(node, term, membership);
                 }
                 self.storage.repair.low_on_space = low_on_space.into_iter().collect();
                 self.fetch_newer_map(node, epoch);
@@ -452,23 +440,23 @@ impl Node {
                 let response = Response::Activity(Box::new(self.activity()));
                 self.io.reply(reply_to, Ok(response), Bytes::new());
             }
-            Request::Probe(_) => self.io.reply(reply_to, Ok(Response::Done), payload),
-            Request::SlowNode(Needs(slow)) => {
+            Request::Probe => self.io.reply(reply_to, Ok(Response::Done), payload),
+            Request::SlowNode(slow) => {
                 if let Some(leader) = &mut self.leading {
                     leader.members.on_slow(&self.io, slow);
                 }
                 self.io.reply_done(reply_to);
             }
-            Request::PaceRebalancing(_) => {
+            Request::PaceRebalancing => {
                 self.storage.repair.pacing.on_notice(now);
                 self.io.reply_done(reply_to);
             }
-            Request::Pressure(Needs(pressure)) => {
+            Request::Pressure(pressure) => {
                 propose_pressure(&self.io, &mut self.metadata, node, pressure);
                 self.io.reply_done(reply_to);
             }
-            Request::Saver(Needs(report)) => self.on_saver_report(reply_to, node, *report),
-            Request::Rival(Needs(claim)) => {
+            Request::Saver(report) => self.on_saver_report(reply_to, node, *report),
+            Request::Rival(claim) => {
                 self.io.reply_done(reply_to);
                 self.on_relayed_claim(node, claim);
             }
@@ -485,15 +473,15 @@ impl Node {
                 }
                 self.io.reply_done(reply_to);
             }
-            Request::Keep(Needs(copies)) => {
+            Request::Keep(copies) => {
                 self.storage.on_recorded(&self.io, &copies);
                 self.io.reply_done(reply_to);
             }
-            Request::Compress(Needs(copies)) => {
+            Request::Compress(copies) => {
                 copies.iter().for_each(|copy| self.storage.compress(copy.hash, copy.upload_id));
                 self.io.reply_done(reply_to);
             }
-            Request::Copy(Needs(orders)) => {
+            Request::Copy(orders) => {
                 self.storage.repair.on_orders(&self.io, &self.metadata, orders);
                 self.io.reply_done(reply_to);
             }
@@ -507,14 +495,14 @@ impl Node {
             Request::Copied { copies } => {
                 self.propose_for(reply_to, Command::Copied { node, copies })
             }
-            Request::Stored(Needs(mut copies)) => {
+            Request::Stored(mut copies) => {
                 // Data nodes repeat their sizes after every audit. Keep those out of the log.
                 copies.retain(|copy| !self.metadata.namespace.is_repeated_size(node, copy));
                 if copies.is_empty() && self.leading.is_some() {
                     let response = Response::Copied { index: self.metadata.last_index() };
                     return self.io.reply(reply_to, Ok(response), Bytes::new());
                 }
-                self.propose_for(reply_to, Command::Stored(Needs((node, copies))))
+                self.propose_for(reply_to, Command::Stored { node, copies })
             }
             Request::Leave if self.leaving.is_shut_down() => self.io.reply_done(reply_to),
             Request::Leave => {
@@ -563,9 +551,9 @@ impl Node {
             resident: self.resident,
             free_bytes: free_bytes(&self.io, chunks, &self.metadata.namespace),
             scrubbed: chunks.scrubbed(),
-            tree: Since(self.metadata.namespace_report(&self.io)),
-            wall: Since(self.io.wall),
-            has_left_group: Since(self.metadata.group.is_none()),
+            metadata: self.metadata.namespace_report(&self.io),
+            wall: self.io.wall,
+            has_left_group: self.metadata.group.is_none(),
         }
     }
 
@@ -590,7 +578,7 @@ impl Node {
             return self.fail(reply_to, Status::NotLeader);
         };
         let map: &ClusterMap = self.metadata.namespace.map();
-        let listed = member.clone().with_default_zone(map.level.0);
+        let listed = member.clone().with_default_zone(map.level);
         let is_member = map.member(node).is_some_and(|known| {
             known.state != MemberState::Dead && *known == (Member { state: known.state, ..listed })
         });
@@ -700,7 +688,7 @@ impl Node {
             Notice::Raft(message) => {
                 let Some(group) = &mut self.metadata.group else { return };
                 let is_from_leader = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
-                let is_relayed = message.relay.0 == Relay::Passed;
+                let is_relayed = message.relay == Relay::Passed;
                 match group.receive(now, from, message) {
                     Ok(()) if is_relayed => group.on_leader_heard(self.metadata.namespace.level()),
                     Ok(()) if is_from_leader && group.leader() == Some(from) => {
@@ -714,7 +702,7 @@ impl Node {
                     Err(status) => tracing::debug!(%from, %status, "raft message refused"),
                 }
             }
-            Notice::Snapshot { id, index, term, sequence, last, level: Since(level) } => {
+            Notice::Snapshot { id, index, term, sequence, last, level } => {
                 let slice = Slice { id, index, term, sequence, last, level };
                 self.on_snapshot_slice(from, slice, &payload);
             }
@@ -730,7 +718,7 @@ impl Node {
             | Notice::Recall { .. }
             | Notice::SpaceShort
             | Notice::LockFree { .. }
-            | Notice::Leader(_) => {}
+            | Notice::Leader { .. } => {}
         }
     }
 

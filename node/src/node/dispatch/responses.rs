@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use dfs_proto::compression::StoredChunk;
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, NodeId, Timestamp};
@@ -44,10 +43,7 @@ impl Node {
                 let reply = SurveyReply::State { node: from, cluster, state };
                 self.on_survey_reply(round, &address, reply);
             }
-            (
-                Purpose::Survey { round, address },
-                Response::SurveyedSaver(Needs((cluster, state))),
-            ) => {
+            (Purpose::Survey { round, address }, Response::SurveyedSaver { cluster, state }) => {
                 self.on_peer_surveyed(&address, true);
                 let reply = SurveyReply::State { node: from, cluster, state };
                 self.on_survey_reply(round, &address, reply);
@@ -57,7 +53,7 @@ impl Node {
                     leader.saves.on_no_saver(from);
                 }
             }
-            (Purpose::SaverReport, Response::SaverOrder(Needs(order))) => {
+            (Purpose::SaverReport, Response::SaverOrder(order)) => {
                 if let Some(saver) = &mut self.saver {
                     saver.on_order(order);
                 }
@@ -72,9 +68,9 @@ impl Node {
                     resident,
                     free_bytes,
                     scrubbed,
-                    tree: Since(tree),
-                    wall: Since(wall),
-                    has_left_group: Since(has_left_group),
+                    metadata: metadata_report,
+                    wall,
+                    has_left_group,
                     ..
                 },
             ) => {
@@ -88,7 +84,7 @@ impl Node {
                     resident,
                     free_bytes,
                     scrubbed,
-                    metadata_report: tree,
+                    metadata_report,
                     wall,
                     has_left_group,
                 };
@@ -98,10 +94,10 @@ impl Node {
                 // help if this leader has also halted and is not ahead of that node. If the cluster
                 // has decided to skip the failing entry, the next heartbeat orders the node to skip
                 // it too.
-                let can_skip = tree.applied + 1 == self.metadata.checkpoints.skipped;
-                if tree.is_halted
+                let can_skip = metadata_report.applied + 1 == self.metadata.checkpoints.skipped;
+                if metadata_report.is_halted
                     && !can_skip
-                    && (!own_report.is_halted || tree.applied < own_report.applied)
+                    && (!own_report.is_halted || metadata_report.applied < own_report.applied)
                 {
                     self.snapshots.request(node);
                 }
@@ -117,7 +113,7 @@ impl Node {
             }
             (Purpose::Leave, _) => self.leaving.stop_soon(&self.io, "left"),
             (Purpose::AuditUploads { items }, response) => {
-                if let Response::Audited { verdicts, index: Since(index) } = response {
+                if let Response::Audited { verdicts, index } = response {
                     let io = &self.io;
                     let namespace = &self.metadata.namespace;
                     if self.metadata.has_namespace(io) {
@@ -137,8 +133,7 @@ impl Node {
             }
             (
                 Purpose::PullReplica { hash },
-                Response::Bytes { total, .. }
-                | Response::Compressed(Needs(CompressedPart { total, .. })),
+                Response::Bytes { total, .. } | Response::Compressed(CompressedPart { total, .. }),
             ) => {
                 let namespace = &self.metadata.namespace;
                 let storage = &mut self.storage;

@@ -25,19 +25,19 @@ use crate::raft::RaftGroup;
 
 impl Node {
     /// Handles the role that the current leader assigns to this node in a heartbeat:
-    /// `NodeRole::Tree` for a metadata node, or `NodeRole::Nothing` for a data node.
+    /// `NodeRole::Metadata` for a metadata node, or `NodeRole::Data` for a data node.
     pub(crate) fn on_role_assigned(
         &mut self,
         leader: NodeId,
         term: Term,
         membership: MembershipInfo,
     ) {
-        match membership.keeps {
-            NodeRole::Tree if self.metadata.group.is_some() => self.metadata.data_node = None,
+        match membership.role {
+            NodeRole::Metadata if self.metadata.group.is_some() => self.metadata.data_node = None,
             // A node that has discarded its log needs a new ID to become a metadata node again.
-            NodeRole::Tree if self.may_return_to_group() => self.restart_as_new_member(),
+            NodeRole::Metadata if self.may_return_to_group() => self.restart_as_new_member(),
             // Otherwise it stays a data node, which must know the leader in order to leave.
-            NodeRole::Undecided | NodeRole::Tree => {
+            NodeRole::Undecided | NodeRole::Metadata => {
                 if let Some(data_node) = self.metadata.data_node {
                     // A stopping node must not rely on a count from before it began to drain.
                     let only_there = membership.only_there;
@@ -45,7 +45,7 @@ impl Node {
                     self.follow_as_data_node(leader, term, known);
                 }
             }
-            NodeRole::Nothing => {
+            NodeRole::Data => {
                 let group = self.metadata.group.as_ref();
                 // A delayed heartbeat must not make a current member of the Raft group discard its
                 // log. The demotion is stale if this node has applied more log entries than the
@@ -110,7 +110,7 @@ impl Node {
     pub(crate) fn is_ready_as_data_node(&self) -> bool {
         let Some(data_node) = &self.metadata.data_node else { return false };
         matches!(self.io.stage, Stage::CatchingUp { .. })
-            && data_node.membership.keeps == NodeRole::Nothing
+            && data_node.membership.role == NodeRole::Data
             && self.io.map.is_live(self.io.id)
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, NodeId, SessionId};
@@ -70,7 +69,7 @@ impl Node {
             saver.on_order(leader.saves.on_report(&metadata.namespace, io.now, io.id, report));
             metadata.tasks.run_round_at(io.now);
         } else if let Some(leader) = metadata.leader() {
-            let request = Request::Saver(Needs(Box::new(report)));
+            let request = Request::Saver(Box::new(report));
             io.request(leader, request, Purpose::SaverReport, limits::ATTEMPT_TIMEOUT);
         }
     }
@@ -81,7 +80,7 @@ impl Node {
         };
         let order = leader.saves.on_report(&self.metadata.namespace, self.io.now, node, report);
         self.metadata.tasks.run_round_at(self.io.now);
-        self.io.reply(reply_to, Ok(Response::SaverOrder(Needs(order))), Bytes::new());
+        self.io.reply(reply_to, Ok(Response::SaverOrder(order)), Bytes::new());
     }
 
     /// Handles `dfs save --now`.

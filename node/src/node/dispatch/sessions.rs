@@ -1,7 +1,6 @@
 //! Opens and evicts sessions. Applications cannot take those that are reserved for mounts and
 //! commands.
 
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
 use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
@@ -13,7 +12,7 @@ use crate::node::io::ReplyTo;
 
 impl Node {
     pub(super) fn on_open_session(&mut self, reply_to: ReplyTo, id: SessionId, request: Request) {
-        if !matches!(request, Request::OpenEarlySession(_)) && self.refuses_session(id) {
+        if !matches!(request, Request::OpenEarlySession) && self.refuses_session(id) {
             return self.fail(reply_to, Status::Restoring);
         }
         // A session would keep the new cluster from being closed.
@@ -31,9 +30,9 @@ impl Node {
         }
         let is_caching = request == Request::OpenSession { is_caching: true };
         leader.first_clients.open_session(io, metadata, reply_to, id, is_caching);
-        if request == Request::OpenLibrarySession(Needs(true)) {
+        if request == Request::OpenLibrarySession(true) {
             // The client asks for this too, but may exit first.
-            _ = metadata.propose(io, Command::SetReconnecting(Needs(id)));
+            _ = metadata.propose(io, Command::SetReconnecting(id));
         }
     }
 
@@ -56,6 +55,6 @@ impl Node {
         if self.leading.is_some() && self.metadata.namespace.is_reconnecting(id) {
             return self.io.reply_done(reply_to);
         }
-        self.propose_for(reply_to, Command::SetReconnecting(Needs(id)));
+        self.propose_for(reply_to, Command::SetReconnecting(id));
     }
 }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
@@ -176,7 +176,7 @@ impl Admission {
             Decision::Wait => {}
             Decision::Propose => {
                 let Some(mut command) = queue.take_command(id) else { return };
-                if let Command::Request { op: Op::Fork(Needs(fork)), .. } = &mut command {
+                if let Command::Request { op: Op::Fork(fork), .. } = &mut command {
                     let skipped = queue.subtrees.skipped_sessions(id);
                     fork.is_partial = !skipped.is_empty();
                     self.caching.newly_skipped.extend(skipped);
@@ -335,14 +335,14 @@ impl Admission {
     /// recalls. Changing their links at the leader is cheaper than reading them again.
     fn exclude_delegated_data(&mut self, id: OpId) -> bool {
         let Caching { delegations, queue, .. } = &mut self.caching;
-        let Some(Op::AcquireWrites(Needs(inos))) = queue.get(id).and_then(PendingOp::requested)
-        else {
+        let Some(Op::AcquireWrites(inos)) = queue.get(id).and_then(PendingOp::requested) else {
             return true;
         };
         let is_kept = |ino| {
             let mut holders = delegations.sessions_with(ino);
-            holders
-                .any(|(other, held)| other != id.session && held.rights.contains(DATA_DELEGATION))
+            holders.any(|(other, held)| {
+                other != id.session && held.delegation.contains(DATA_DELEGATION)
+            })
         };
         let remaining =
             inos.iter().map(|&ino| if is_kept(ino) { InodeId(0) } else { ino }).collect();
@@ -491,7 +491,7 @@ impl Admission {
         let Some(pending) = queue.get(id).filter(|pending| pending.lock_set.is_none()) else {
             return true;
         };
-        let Some(Op::AcquireWrites(Needs(inos))) = pending.requested() else { return true };
+        let Some(Op::AcquireWrites(inos)) = pending.requested() else { return true };
         let is_silent = |other: SessionId| {
             other != id.session
                 && leases.silence(io.now, other) > SILENT_AFTER
@@ -535,7 +535,7 @@ fn may_have_large_reply(query: &Query) -> bool {
     matches!(
         query,
         Query::Extents { .. }
-            | Query::LookupFile(_)
+            | Query::LookupFile { .. }
             | Query::ReadDirectory { .. }
             | Query::Xattr { .. }
             | Query::Xattrs { .. }
@@ -557,7 +557,7 @@ fn deny_delegation(io: &mut Io, metadata: &MetadataStore, refused: PendingOp) {
     };
     match attributes {
         Ok(attributes) => {
-            let replied = OpReply::WriteRight { granted: false, attributes };
+            let replied = OpReply::WriteDelegation { granted: false, attributes };
             metadata.reply_to_op(io, refused.reply_to, replied)
         }
         Err(status) => metadata.fail(io, refused.reply_to, status),
@@ -591,8 +591,8 @@ impl Admission {
         let is_delegated = |ino| metadata.namespace.writer(ino).is_some_and(|it| it != session);
         let if_delegated = match (if_delegated, &query) {
             (
-                IfDelegated::Recall(Freshness::Entry(_)),
-                &Query::Lookup { parent, .. } | &Query::LookupFile(Needs((parent, _))),
+                IfDelegated::Recall(Freshness::Entry),
+                &Query::Lookup { parent, .. } | &Query::LookupFile { parent, .. },
             ) if is_delegated(parent) => IfDelegated::Revoke,
             _ => if_delegated,
         };
@@ -621,7 +621,8 @@ impl Admission {
         }
 
         let link = reply_to.link;
-        let result = if let Query::Files(Needs(page)) = query {
+        let result = if let Query::Files { directory, after } = query {
+            let page = (directory, after);
             let covered = self.caching.cover_files(io, &metadata.namespace, link, session, page);
             Ok(covered.unwrap_or((QueryReply::Done, Vec::new())))
         } else {
@@ -642,7 +643,7 @@ impl Admission {
                     && namespace.session(session).is_some_and(|record| record.is_caching)
                     && self.has_silent_writer(io, namespace, session, *ino)
                 {
-                    answer = QueryReply::Incomplete(Needs(found));
+                    answer = QueryReply::Incomplete(found);
                 }
                 (answer, grants)
             })
@@ -681,7 +682,7 @@ impl Admission {
         if_delegated: IfDelegated,
     ) -> Vec<(SessionId, Recall)> {
         let Caching { leases, releases, .. } = &self.caching;
-        if let Query::AwaitSilentWriters(Needs(directory)) = *query {
+        if let Query::AwaitSilentWriters(directory) = *query {
             let is_silent = |other| other != session && leases.is_expired(io.now, other);
             return recalls_from(namespace, directory, is_silent);
         }
@@ -810,21 +811,21 @@ impl Admission {
                 }
                 Ok(QueryReply::Done)
             }
-            Query::Reclaim { term, open, rights, last } => {
-                self.reclaim(namespace, *term, session, open, rights, *last)?;
+            Query::Reclaim { term, open, delegations, last } => {
+                self.reclaim(namespace, *term, session, open, delegations, *last)?;
                 Ok(QueryReply::Done)
             }
             Query::Space => Ok(QueryReply::Space(self.absences.space(io.now, namespace))),
-            Query::SpaceIn(Needs(ino)) => {
+            Query::SpaceIn(ino) => {
                 let space = self.absences.space(io.now, namespace);
                 Ok(QueryReply::Space(namespace.limit_by_quota(*ino, space)))
             }
-            Query::Breakdown(Needs(index)) => {
+            Query::Breakdown(index) => {
                 let known = self.space_holders.request(io.now, namespace, *index);
-                Ok(known.map(Needs).map_or(QueryReply::Done, QueryReply::Breakdown))
+                Ok(known.map_or(QueryReply::Done, QueryReply::Breakdown))
             }
-            Query::MountsAtRisk(_) => mount_risks::list(io, namespace, &self.caching.leases)
-                .map(|mounts| QueryReply::MountsAtRisk(Needs(mounts))),
+            Query::MountsAtRisk => mount_risks::list(io, namespace, &self.caching.leases)
+                .map(|mounts| QueryReply::MountsAtRisk(mounts)),
             Query::Sync(_) | Query::AwaitSilentWriters(_) => Ok(QueryReply::Done),
             Query::TestLock { ino, kind, key, range, mode } => {
                 let owner = LockOwner { kind: *kind, session, key: *key };
@@ -843,7 +844,7 @@ impl Admission {
         term: Term,
         session: SessionId,
         open: &[(InodeId, u64)],
-        rights: &[(InodeId, Delegation)],
+        delegations: &[(InodeId, Delegation)],
         last: bool,
     ) -> Result<(), Status> {
         if term != self.caching.term() {
@@ -855,12 +856,12 @@ impl Admission {
         // the ranges reserved for the session.
         let record = namespace.session(session).ok_or(Status::SessionGone)?;
         let numbers =
-            SessionInodeNumbers { last: record.last_inode, blocks: record.blocks.0.clone() };
+            SessionInodeNumbers { last: record.last_inode, blocks: record.blocks.clone() };
         let may_be_open =
             |(ino, _): &(InodeId, u64)| namespace.exists(*ino) || numbers.may_choose(*ino);
         let open: Vec<(InodeId, u64)> = open.iter().copied().filter(may_be_open).collect();
         self.open_files.reclaim(session, &open, last, |ino| namespace.exists(ino))?;
-        self.caching.delegations.reclaim(session, rights, last)?;
+        self.caching.delegations.reclaim(session, delegations, last)?;
         if last {
             self.caching.queue.on_reclaimed(session);
         }

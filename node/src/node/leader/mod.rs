@@ -19,8 +19,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::Needs;
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::posix::locks::LockOwner;
@@ -253,14 +251,14 @@ impl Leader {
         findings.quarantined =
             quarantined().take(QUARANTINED_REPORTED_MAX).map(ToString::to_string).collect();
         findings.quarantined_count = quarantined().count() as u64;
-        findings.old_mounts = Since(self.roster.old_mounts(&metadata.namespace));
+        findings.old_mounts = self.roster.old_mounts(&metadata.namespace);
         let contention = &self.admission.caching.queue.recalls.contention;
-        findings.contended = Since(contention.report(io.now, &metadata.namespace));
-        findings.refuses_writes = Since(self.refusals.is_full(io.now, &metadata.namespace));
-        findings.breakdown = Since(self.admission.space_holders.latest(&metadata.namespace));
+        findings.contended = contention.report(io.now, &metadata.namespace);
+        findings.refuses_writes = self.refusals.is_full(io.now, &metadata.namespace);
+        findings.breakdown = self.admission.space_holders.latest(&metadata.namespace);
         let leases = &self.admission.caching.leases;
-        findings.awaited = Since(self.roster.awaited(io, &metadata.namespace, leases));
-        findings.too_old = Since(self.members.too_old.clone());
+        findings.awaited = self.roster.awaited(io, &metadata.namespace, leases);
+        findings.too_old = self.members.too_old.clone();
         findings
     }
 
@@ -312,7 +310,7 @@ impl Leader {
             reads: self.reads.len() as u64,
             changes: queue.len() as u64,
             recalls: queue.recalls.len() as u64,
-            rights: delegations.len() as u64,
+            delegations: delegations.len() as u64,
             recalls_sent: queue.recalls.sent(),
         }
     }
@@ -387,7 +385,7 @@ impl Leader {
         if let Op::AcquireWrite { ino } = op {
             locks.recall(io, &metadata.namespace, *ino, |holder| holder.session != session);
         }
-        if let Op::WriteIf(Needs(write)) = op {
+        if let Op::WriteIf(write) = op {
             self.upload_turns.on_commit(write);
         }
         self.admission.admit(io, metadata, reply_to, command, dependency);
@@ -452,11 +450,11 @@ impl Leader {
                     let (namespace, leases) = (&metadata.namespace, &caching.leases);
                     let removed = ino.is_none().then(|| removed_files(namespace, open_files));
                     let list = self.roster.list(io, namespace, leases, removed, session, ino);
-                    Ok(Response::Sessions(Needs(list)))
+                    Ok(Response::Sessions(list))
                 }
                 Read::Audit { node, items } => {
                     let verdicts = metadata.namespace.verdicts_for(node, &items);
-                    let index = Since(metadata.namespace.applied());
+                    let index = metadata.namespace.applied();
                     Ok(Response::Audited { verdicts, index })
                 }
             };
@@ -491,15 +489,15 @@ impl Leader {
             );
         }
         let time = metadata.cluster_time(io);
-        let rights_max = self.delegations_max();
+        let delegations_max = self.delegations_max();
         if io.level_of(link) >= ACCESS_TIMES_SINCE
             && metadata.namespace.session(renewal.session).is_some_and(|record| record.is_caching)
             && let Some(updates) = metadata.namespace.access_updates(known_updates)
         {
-            let lease = RenewedLease { term, epoch, time, era, rights_max };
-            return Ok(Response::RenewedWith(Needs((lease, updates))));
+            let lease = RenewedLease { term, epoch, time, era, delegations_max };
+            return Ok(Response::RenewedWith { lease, updates });
         }
-        Ok(Response::Renewed { term, epoch, time, era, rights_max })
+        Ok(Response::Renewed { term, epoch, time, era, delegations_max })
     }
 
     /// Reevaluates the unblocked operations and reads. Returns whether there were any.
@@ -602,11 +600,11 @@ impl Leader {
                 metadata.tasks.run_round_at(io.now)
             }
             // A newer description may have arrived meanwhile.
-            Command::DescribeMount(Needs((session, ..))) if result.is_ok() => {
+            Command::DescribeMount { session, .. } if result.is_ok() => {
                 self.roster.log_description(io, metadata, *session)
             }
             // This completes the recalls that waited for the revoked delegations.
-            Command::Revoke(Needs((session, _))) if term == self.term && result.is_ok() => {
+            Command::Revoke { session, .. } if term == self.term && result.is_ok() => {
                 caching.void_delegations(&metadata.namespace, *session)
             }
             Command::Request { session, number, op, .. } => {
@@ -617,11 +615,11 @@ impl Leader {
                 if term == self.term || caching.queue.op(OpId::new(*session, *number)).is_some() {
                     record_opens(open_files, &metadata.namespace, *session, op, result);
                 }
-                if let Op::MarkRead(Needs(reads)) = op {
+                if let Op::MarkRead(reads) = op {
                     let files = reads.iter().map(|(ino, _)| *ino);
                     caching.covered_files.discard_changed_pages(&metadata.namespace, files);
                 }
-                if let Op::ClaimStores(Needs(claim)) | Op::ReleaseStores(Needs(claim)) = op {
+                if let Op::ClaimStores(claim) | Op::ReleaseStores(claim) = op {
                     caching.on_claim_changed(&metadata.namespace, *session, claim.ino);
                 }
                 caching.releases.on_applied(*session, op);
@@ -683,7 +681,7 @@ impl Leader {
                 // Charge an open, unlinked file to its quota. Propose the charge before replying to
                 // the unlink, so that it precedes the client's next write in the log.
                 if gc::orphans::needs_charge(namespace, open_files, ino) {
-                    _ = metadata.propose(io, Command::ChargeOrphans(Needs(vec![ino])));
+                    _ = metadata.propose(io, Command::ChargeOrphans(vec![ino]));
                 }
                 if is_recalled || !has_grace_period {
                     metadata.tasks.run_round_at(now);
@@ -749,14 +747,14 @@ impl Leader {
             }
             // Without a reservation, a mount writes mapped pages through. Those of a recalled file
             // may be queued behind another file's.
-            (Op::Write { ino, .. } | Op::WriteIf(Needs(WriteIf { ino, .. })), Ok(_)) => {
+            (Op::Write { ino, .. } | Op::WriteIf(WriteIf { ino, .. }), Ok(_)) => {
                 let recalls = caching.queue.recalls.of_session(*session);
                 caching.on_writeback_running(namespace, *session, &recalls, io.now);
                 let is_recalled = !recalls.is_empty() && namespace.may_buffer(*session, *ino);
                 if is_recalled { BTreeSet::from([*ino]) } else { BTreeSet::new() }
             }
             // The session committed changes to its delegated directories.
-            (Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))), Ok(_)) => {
+            (Op::Batch(batch) | Op::XattrBatch { batch, .. }, Ok(_)) => {
                 let changes = batch.steps.iter().map(|step| &step.change);
                 changes.flat_map(|change| change.directories().chain(change.inode())).collect()
             }
@@ -816,7 +814,7 @@ impl Leader {
         let Command::Request { op, .. } = applied.command else { return Vec::new() };
         let either = Delegation::READ.with(SEARCH_DELEGATION);
         let may_cache = |ino: &InodeId| {
-            grants.iter().any(|grant| grant.ino == *ino && grant.rights.intersects(either))
+            grants.iter().any(|grant| grant.ino == *ino && grant.delegation.intersects(either))
         };
         let directories = coherence::lock_set::directories(op).into_iter().filter(may_cache);
         directories.filter_map(|ino| namespace.attributes(ino).ok()).collect()
@@ -832,7 +830,7 @@ impl Leader {
         command: &Command,
         result: Result<OpReply, Status>,
     ) -> Result<OpReply, Status> {
-        if let Command::Request { op: Op::WriteIf(Needs(write)), .. } = command {
+        if let Command::Request { op: Op::WriteIf(write), .. } = command {
             let recalls = &self.admission.caching.queue.recalls;
             if result != Err(Status::MissingReceipts) {
                 self.upload_turns.release(write);
@@ -898,7 +896,7 @@ impl Leader {
         let gives_way =
             self.save_snapshots.on_refusal(namespace, &self.admission.open_files, command);
         // The fork's own unfinished image is about to be freed, and a retry would only rebuild it.
-        if let Command::Request { op: Op::Fork(Needs(fork)), .. } = command
+        if let Command::Request { op: Op::Fork(fork), .. } = command
             && namespace.image(fork.source).is_some()
             && !gives_way
         {
@@ -940,10 +938,10 @@ fn record_opens(
             }
             vec![(attributes.ino, 0)]
         }
-        (Op::StageFile(_) | Op::StageTree(_), Ok(OpReply::Entry { attributes, .. })) => {
+        (Op::StageFile(_) | Op::StageTree, Ok(OpReply::Entry { attributes, .. })) => {
             vec![(attributes.ino, 0)]
         }
-        (Op::Fork(_) | Op::BeginSave(_), Ok(OpReply::Entry { attributes, .. }))
+        (Op::Fork(_) | Op::BeginSave, Ok(OpReply::Entry { attributes, .. }))
             if namespace.is_save_snapshot(attributes.ino)
                 && namespace.is_orphan(attributes.ino) =>
         {
@@ -952,7 +950,7 @@ fn record_opens(
         // The batch unlinked these inodes while the session has them open. Each comes with the
         // sequence number of its latest open, so that a delayed close from before that open is
         // ignored. The number is 0 if the session opened the file only by creating it.
-        (Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))), Ok(_)) => batch.open_orphans.clone(),
+        (Op::Batch(batch) | Op::XattrBatch { batch, .. }, Ok(_)) => batch.open_orphans.clone(),
         _ => return,
     };
     // Skip inodes that no longer exist. A duplicate request may refer to an inode that has since

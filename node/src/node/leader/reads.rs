@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dfs_proto::internal::decrement;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::time::Time;
@@ -80,25 +79,23 @@ impl Read {
     }
 
     fn is_file_page(&self) -> bool {
-        matches!(self, Read::Query { query: Query::Files(_), .. })
+        matches!(self, Read::Query { query: Query::Files { .. }, .. })
     }
 
     /// Approximate CPU time of the read, in microseconds.
     fn cost(&self) -> u32 {
         match self {
             Read::Query {
-                query: Query::ReadDirectory { .. } | Query::Extents { .. } | Query::ChunkExtents(_),
+                query:
+                    Query::ReadDirectory { .. } | Query::Extents { .. } | Query::ChunkExtents { .. },
                 ..
             } => 100,
-            Read::Query {
-                query: Query::Layouts { files } | Query::XattrSets(Needs(files)),
-                ..
-            } => 5 + 2 * files.len() as u32,
+            Read::Query { query: Query::Layouts { files } | Query::XattrSets(files), .. } => {
+                5 + 2 * files.len() as u32
+            }
             Read::Query {
                 query:
-                    Query::Origins(Needs(inos))
-                    | Query::QuotaPolicies(Needs(inos))
-                    | Query::SnapshotSizes(Needs(inos)),
+                    Query::Origins(inos) | Query::QuotaPolicies(inos) | Query::SnapshotSizes(inos),
                 ..
             } => 5 + inos.len() as u32 / 2,
             Read::Query {
@@ -106,12 +103,12 @@ impl Read {
                     Query::Sync(_)
                     | Query::Snapshots(_)
                     | Query::AwaitSilentWriters(_)
-                    | Query::MountsAtRisk(_),
+                    | Query::MountsAtRisk,
                 ..
             }
             | Read::Fsck(_) => 500,
             Read::Query {
-                query: Query::Compare(_) | Query::Files(_) | Query::OwnEntries(_),
+                query: Query::Compare(_) | Query::Files { .. } | Query::OwnEntries(_),
                 ..
             } => 1000,
             Read::Sessions { ino: Some(_), .. } => 500,
@@ -119,8 +116,8 @@ impl Read {
             Read::Audit { items, .. } => 5 + items.len() as u32,
             // Charge reclaims by size, because all clients send them concurrently after an
             // election.
-            Read::Query { query: Query::Reclaim { open, rights, .. }, .. } => {
-                5 + (open.len() + rights.len()) as u32
+            Read::Query { query: Query::Reclaim { open, delegations, .. }, .. } => {
+                5 + (open.len() + delegations.len()) as u32
             }
             Read::Query { .. } | Read::Renew(..) => 5,
         }
@@ -247,8 +244,8 @@ mod tests {
 
     #[test]
     fn reclaims_are_spread_over_iterations() {
-        let rights = vec![(InodeId(7), Delegation::READ); limits::RECLAIM_ITEMS_MAX];
-        let query = Query::Reclaim { term: Term(2), open: Vec::new(), rights, last: false };
+        let delegations = vec![(InodeId(7), Delegation::READ); limits::RECLAIM_ITEMS_MAX];
+        let query = Query::Reclaim { term: Term(2), open: Vec::new(), delegations, last: false };
         let report = Read::query(SessionId(1), query);
         assert!(
             ITERATION_COST_MAX / report.cost() < 10,
@@ -259,7 +256,7 @@ mod tests {
     #[test]
     fn file_pages_leave_room_for_other_reads() {
         let read = |query| Read::query(SessionId(1), query);
-        let page = || read(Query::Files(Needs(Default::default())));
+        let page = || read(Query::Files { directory: InodeId(0), after: Default::default() });
         let mut reads = Reads::default();
         for link in (0..FILE_PAGES_MAX as u64).map(LinkId) {
             assert!(reads.admits(link, &page()));

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Lane, LinkAction, LinkEvent, LinkId, ProcessKind};
 use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
@@ -157,7 +157,7 @@ fn has_small_share(io: &Io, metadata: &MetadataStore) -> bool {
     let is_voter =
         || metadata.group.as_ref().is_some_and(|group| group.configuration().is_voter(io.id));
     io.map.members.len() > SMALL_CLUSTER
-        && (metadata.data_node.is_some() || io.map.trees.0.is_empty() && !is_voter())
+        && (metadata.data_node.is_some() || io.map.metadata_nodes.is_empty() && !is_voter())
 }
 
 /// The members that may have restarted, as far as it is this node's job to find out. Followers
@@ -235,11 +235,11 @@ impl ClaimSender {
                 self.seed_members.extend(is_seed.then_some((target.address, node)));
             }
             Response::Identity { .. } if target.is_retired && level >= FORMER_CLAIMS_SINCE => {
-                let request = Request::ClaimFormer(Needs((own, known_addresses(io))));
+                let request = Request::ClaimFormer { claim: own, addresses: known_addresses(io) };
                 self.request(io.now, target, request);
             }
             Response::Identity { .. } if level >= CLAIMS_SINCE => {
-                self.request(io.now, target, Request::Claim(Needs(own)));
+                self.request(io.now, target, Request::Claim(own));
             }
             Response::Identity { .. } => {
                 if is_binding(&own) {
@@ -248,7 +248,7 @@ impl ClaimSender {
                 }
                 self.request(io.now, target, Request::Status);
             }
-            Response::Counterclaim(Needs(claim)) => return Some(claim),
+            Response::Counterclaim(claim) => return Some(claim),
             // A newer node sends claims itself. It may dial an address that it does not claim, for
             // example that of a retired voter.
             Response::Status(report) if level < CLAIMS_SINCE => {

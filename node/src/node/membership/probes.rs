@@ -154,7 +154,7 @@ impl Probes {
     /// Sends the probes that are due. Returns the members that have just been found slow.
     pub fn advance(&mut self, io: &mut Io, leader: Option<NodeId>) -> Vec<NodeId> {
         let mut slow = Vec::new();
-        if io.stage != Stage::Serving || io.map.level.0 < PROBES_SINCE {
+        if io.stage != Stage::Serving || io.map.level < PROBES_SINCE {
             *self = Probes::default();
             return slow;
         }

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::Lane;
 use dfs_proto::status::Status;
@@ -68,7 +68,7 @@ struct Outgoing {
     id: u64,
     index: u64,
     term: Term,
-    level: Since<13, Level>,
+    level: Level,
     /// Number of the slice that is sent next.
     next: u32,
     /// The receiver has acknowledged all slices below this number.
@@ -199,7 +199,7 @@ impl SnapshotTransfers {
         group.snapshot_begun(to, index);
         let id = io.random.next_id();
         let term = metadata.applied_term;
-        let level = Since(metadata.namespace.level());
+        let level = metadata.namespace.level();
         tracing::info!(%to, index, "sending a snapshot");
         self.outgoing = Some(Outgoing {
             to,

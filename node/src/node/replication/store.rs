@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -61,15 +61,15 @@ impl ProposalKey {
             Command::Request { session, number, .. } => Some(Self::Request(*session, *number)),
             Command::OpenSession { session, .. } => Some(Self::OpenSession(*session)),
             Command::EndSession { session } => Some(Self::EndSession(*session)),
-            Command::SetReconnecting(session) => Some(Self::SetReconnecting(session.0)),
-            Command::SetRevokeDelay(set) => Some(Self::SetRevokeDelay(set.0.0)),
-            Command::Resume(resume) => Some(Self::Resume(resume.0.0)),
+            Command::SetReconnecting(session) => Some(Self::SetReconnecting(*session)),
+            Command::SetRevokeDelay { session, .. } => Some(Self::SetRevokeDelay(*session)),
+            Command::Resume { session, .. } => Some(Self::Resume(*session)),
             Command::SetMember(member) => Some(Self::SetMember(member.id)),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
-            Command::Retire(node) => Some(Self::Retire(node.0)),
+            Command::Retire(node) => Some(Self::Retire(*node)),
             Command::LostCopies { node, .. } => Some(Self::Lost(*node)),
             Command::Copied { node, .. } => Some(Self::Copied(*node)),
-            Command::Stored(stored) => Some(Self::Copied(stored.0.0)),
+            Command::Stored { node, .. } => Some(Self::Copied(*node)),
             _ => None,
         }
     }
@@ -207,7 +207,7 @@ impl MetadataStore {
     /// `Internal` if nothing remains.
     pub fn propose(&mut self, io: &Io, command: Command) -> Result<(), Status> {
         let level = match &command {
-            Command::Raise(Needs(raise)) => raise.level,
+            Command::Raise(raise) => raise.level,
             _ => self.namespace.level(),
         };
         self.propose_at(io, command, level)
@@ -226,7 +226,7 @@ impl MetadataStore {
         // value equals what the followers will decode from the log.
         let is_worth_caching = matches!(
             entry.command,
-            Command::Request { op: Op::Batch(_) | Op::XattrBatch(_) | Op::Commit(_), .. }
+            Command::Request { op: Op::Batch(_) | Op::XattrBatch { .. } | Op::Commit(_), .. }
         );
         if is_worth_caching && self.proposed.len() < DECODED_CACHE_MAX && entry.has_plain_time() {
             self.proposed.push_back((data, entry));

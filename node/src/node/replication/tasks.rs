@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, NodeId, SessionId};
 
@@ -66,15 +65,15 @@ impl LeaderTask {
             Command::Raise(_) => Some(Self::RaiseLevel),
             Command::SetMember(_) => Some(Self::AddSelf),
             Command::MarkDead { node } => Some(Self::MarkDead(*node)),
-            Command::SetPressure(Needs((node, _))) => Some(Self::SetPressure(*node)),
+            Command::SetPressure { node, .. } => Some(Self::SetPressure(*node)),
             Command::SetSaves(_) => Some(Self::SetSaves),
             Command::Retire(_) => Some(Self::Retire),
             Command::ExpireSession { session } => Some(Self::Expire(*session)),
             Command::EvictSession { session } => Some(Self::Evict(*session)),
-            Command::Revoke(Needs((session, inos))) => Some(Self::Revoke(*session, *inos.first()?)),
+            Command::Revoke { session, inos } => Some(Self::Revoke(*session, *inos.first()?)),
             Command::OpenSession { session, .. } => Some(Self::Revive(*session)),
             Command::Progress { session, .. } => Some(Self::Progress(*session)),
-            Command::DescribeMount(Needs((session, ..))) => Some(Self::DescribeMount(*session)),
+            Command::DescribeMount { session, .. } => Some(Self::DescribeMount(*session)),
             Command::Trim { .. } => Some(Self::Trim),
             Command::ChargeOrphans(_) => Some(Self::ChargeOrphans),
             Command::DropLocks { session } => Some(Self::DropLocks(*session)),

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{NodeId, Term};
@@ -83,14 +82,14 @@ fn draft(random: &mut Random, group: &RaftGroup) -> RaftMessage {
         },
         sent: Time(random.next()),
         echo: Time(random.next()),
-        silent_ms: Since(random.next()),
-        relay: Since(match random.below(12) {
+        silent_ms: random.next(),
+        relay: match random.below(12) {
             0 => Relay::Passed,
             1 => Relay::To((0..random.below(4)).map(NodeId).collect()),
-            2 => Relay::Later(Needs((0..random.below(4)).map(NodeId).collect())),
-            3 => Relay::Gathered(Needs(())),
+            2 => Relay::Later((0..random.below(4)).map(NodeId).collect()),
+            3 => Relay::Gathered,
             _ => Relay::None,
-        }),
+        },
     }
 }
 

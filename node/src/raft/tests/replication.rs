@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
@@ -232,14 +231,14 @@ fn relays_for_older_leaders() {
     let (mut world, leader) = eight_members(14);
     let learner = *world.group(leader).configuration().learners.first().unwrap();
     let others = || vec![learner];
-    for relay in [Relay::To(others()), Relay::Later(Needs(others())), Relay::Gathered(Needs(()))] {
+    for relay in [Relay::To(others()), Relay::Later(others()), Relay::Gathered] {
         let now = world.now;
         let group = world.group(leader);
         group.propose(now, Bytes::from_static(b"entry")).unwrap();
         let (voter, append) = std::iter::from_fn(|| group.poll_message()).last().unwrap();
-        let is_gathered = matches!(relay, Relay::Gathered(_));
+        let is_gathered = matches!(relay, Relay::Gathered);
         let (from, to) = if is_gathered { (voter, learner) } else { (leader, voter) };
-        let message = RaftMessage { relay: Since(relay), ..append };
+        let message = RaftMessage { relay, ..append };
         world.deliver(Event::Message { from, to, message });
         assert_eq!(world.group(to).silence(now).is_zero(), !is_gathered);
         world.run(now + BATCH_INTERVAL / 5);

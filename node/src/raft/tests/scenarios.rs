@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -42,8 +42,8 @@ pub(super) fn message(kind: RaftKind, term: u64) -> RaftMessage {
         context: Bytes::new(),
         sent: Time(0),
         echo: Time(0),
-        silent_ms: Since(0),
-        relay: Since::default(),
+        silent_ms: 0,
+        relay: Default::default(),
     }
 }
 

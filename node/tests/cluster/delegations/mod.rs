@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_node::node::{Node, NodeConfig, NodeOutput, Start};
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{
     Frame, Hello, Lane, LinkAction, LinkEvent, LinkId, ProcessKind, SessionToken,
@@ -85,7 +85,7 @@ impl Leader {
     /// As with `revoke_after=4s` on all mounts.
     fn shorten_grace_periods(&mut self) {
         for session in Vec::from_iter(self.links.keys().copied()) {
-            self.call(session, Request::SetRevokeDelay(Needs(4000))).unwrap();
+            self.call(session, Request::SetRevokeDelay(4000)).unwrap();
         }
     }
 
@@ -245,7 +245,7 @@ impl Leader {
                 committing_recalls,
             },
         )? {
-            Response::Renewed { era, rights_max: 1.., .. } => Ok(era),
+            Response::Renewed { era, delegations_max: 1.., .. } => Ok(era),
             Response::Suspended(_) => Err(Status::RightLost),
             other => panic!("{other:?}"),
         }
@@ -286,7 +286,7 @@ impl Leader {
     /// Reserves up to `bytes` for the session. Returns the resulting reservation and the last inode
     /// number that the session allocated.
     fn reserve(&mut self, session: u64, bytes: u64) -> (u64, InodeId) {
-        match self.op(session, Op::SetReservation { bytes, numbers: Since(0) }).unwrap().0 {
+        match self.op(session, Op::SetReservation { bytes, numbers: 0 }).unwrap().0 {
             OpReply::Reserved { bytes, last_inode, .. } => (bytes, last_inode),
             other => panic!("{other:?}"),
         }
@@ -330,7 +330,7 @@ impl Leader {
 fn op_reply(response: Response) -> (OpReply, Vec<Grant>) {
     match response {
         Response::OpReply { replied, grants, .. } => (replied, grants),
-        Response::Relinked(Needs((replied, grants, _))) => (replied, grants),
+        Response::Relinked { replied, grants, .. } => (replied, grants),
         other => panic!("{other:?}"),
     }
 }
@@ -385,7 +385,7 @@ fn write(ino: InodeId, text: &str) -> Op {
 }
 
 /// Converts `Op::Write`s into a writeback commit of data that was buffered at `written_at`.
-fn commit(writes: Vec<Op>, written_at: Timestamp, returns_right: bool) -> Op {
+fn commit(writes: Vec<Op>, written_at: Timestamp, returns_delegation: bool) -> Op {
     let commit = |write: Op| {
         let Op::Write { ino, patches, chunks, kill_privileges } = write else {
             panic!("not a write")
@@ -399,14 +399,14 @@ fn commit(writes: Vec<Op>, written_at: Timestamp, returns_right: bool) -> Op {
             chunks,
             kill_privileges,
             written_at,
-            returns_right,
+            returns_delegation,
         }
     };
     Op::Commit(writes.into_iter().map(commit).collect())
 }
 
-fn grant(ino: InodeId, rights: Delegation) -> Grant {
-    Grant { ino, rights }
+fn grant(ino: InodeId, delegation: Delegation) -> Grant {
+    Grant { ino, delegation }
 }
 
 /// A renewal that acknowledges or abandons all operations below `answered_below`.
@@ -480,7 +480,7 @@ fn open_file_keeps_its_data_delegated_until_a_write() {
         leader.acknowledge(session);
     }
     leader.op(A, chmod(ino, 0o644)).unwrap();
-    let acquire = Op::AcquireWrites(Needs(vec![ino]));
+    let acquire = Op::AcquireWrites(vec![ino]);
     assert_eq!(leader.op(A, acquire).err(), Some(Status::Conflict));
     let request = leader.send_op(A, write(ino, "new"));
     assert_eq!(leader.response(A, request), None);
@@ -586,7 +586,7 @@ fn old_client_gets_no_write_delegation_on_shared_file() {
     leader.disconnect(A);
     leader.connect_at(A, Level::FIRST);
     let (refused, _) = leader.op(A, Op::AcquireWrite { ino: file.ino }).unwrap();
-    assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
+    assert!(matches!(refused, OpReply::WriteDelegation { granted: false, .. }));
 }
 
 #[test]
@@ -600,11 +600,11 @@ fn open_elsewhere_does_not_prevent_write_delegation() {
     leader.acknowledge(B);
     let (granted, _) =
         op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
-    assert!(matches!(granted, OpReply::WriteRight { granted: true, .. }));
+    assert!(matches!(granted, OpReply::WriteDelegation { granted: true, .. }));
     leader.send(B, Request::Query(Query::Attributes { ino: file.ino }));
     let (refused, grants) = leader.op(A, Op::AcquireWrite { ino: file.ino }).unwrap();
     assert!(
-        matches!(refused, OpReply::WriteRight { granted: false, .. }) && grants.is_empty(),
+        matches!(refused, OpReply::WriteDelegation { granted: false, .. }) && grants.is_empty(),
         "a delegation must not be granted again while it is being recalled"
     );
 }
@@ -837,7 +837,7 @@ fn changes_of_a_directory_itself_never_suspend_its_delegations() {
     let mut leader = Leader::with(&[A, B]);
     for mode in 0..2 * limits::CONTENDED_RECALLS {
         let (_, grants) = leader.query(B, Query::Attributes { ino: ROOT }).unwrap();
-        assert_eq!(Vec::from_iter(grants.iter().map(|it| it.rights)), [Delegation::READ]);
+        assert_eq!(Vec::from_iter(grants.iter().map(|it| it.delegation)), [Delegation::READ]);
         leader.send_op(A, chmod(ROOT, 0o770 + mode as u16));
         leader.acknowledge(B);
     }

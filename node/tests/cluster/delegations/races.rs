@@ -81,12 +81,12 @@ fn write_delegation_request_yields_to_mutation() {
     leader.query(C, Query::Attributes { ino: file.ino }).unwrap();
     let request = leader.send_op(A, Op::AcquireWrite { ino: file.ino });
     let (refused, _) = leader.op(B, Op::AcquireWrite { ino: file.ino }).unwrap();
-    assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
+    assert!(matches!(refused, OpReply::WriteDelegation { granted: false, .. }));
     assert_eq!(leader.response(A, request), None, "the first request stays pending");
     let change = leader.send_op(B, chmod(file.ino, 0o600));
     let (refused, _) =
         op_reply(leader.response(A, request).expect("the leader has replied").unwrap());
-    assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }));
+    assert!(matches!(refused, OpReply::WriteDelegation { granted: false, .. }));
     leader.acknowledge(A);
     leader.acknowledge(C);
     assert!(leader.response(B, change).is_some());
@@ -178,7 +178,7 @@ fn orphan_waits_for_partitioned_session_to_reclaim() {
     leader.advance_renewing(Duration::from_secs(10), &[A]);
     assert!(leader.node.namespace().exists(ino));
     let term = leader.node.leader_term().expect("the node is the leader");
-    let report = Query::Reclaim { term, open: vec![(ino, 1)], rights: Vec::new(), last: true };
+    let report = Query::Reclaim { term, open: vec![(ino, 1)], delegations: Vec::new(), last: true };
     leader.query(B, report).unwrap();
     for is_open in [true, false] {
         leader.advance_renewing(Duration::from_secs(60), &[A, B]);
@@ -322,7 +322,7 @@ fn retries_share_a_log_entry() {
     let entries =
         |leader: &Leader| leader.node.group().expect("the node is in the Raft group").last_index();
     let before = entries(&leader);
-    let reserve = leader.request(A, Op::SetReservation { bytes: 1 << 20, numbers: Since(0) });
+    let reserve = leader.request(A, Op::SetReservation { bytes: 1 << 20, numbers: 0 });
     let requests = [reserve, Request::OpenSession { is_caching: true }];
     let repeated = (0..100).flat_map(|_| requests.clone());
     let last = send_together(&mut leader, repeated.map(|request| (A, request)));
@@ -397,8 +397,8 @@ fn reclaim_of_freed_file_succeeds_with_full_table() {
     let new: Vec<(InodeId, u64)> = new.collect();
     for open in new.chunks(limits::RECLAIM_ITEMS_MAX) {
         let open = open.to_vec();
-        let rights = Vec::new();
-        let query = Query::Reclaim { term, open, rights, last: false };
+        let delegations = Vec::new();
+        let query = Query::Reclaim { term, open, delegations, last: false };
         leader.deliver(leader.links[&B], Request::Query(query));
     }
     // Avoid `drain`, whose invariant checks are slow with a table this large.
@@ -411,7 +411,7 @@ fn reclaim_of_freed_file_succeeds_with_full_table() {
         }
     }
     let report =
-        |ino| Query::Reclaim { term, open: vec![(ino, 1)], rights: Vec::new(), last: true };
+        |ino| Query::Reclaim { term, open: vec![(ino, 1)], delegations: Vec::new(), last: true };
     let more = leader.query(B, report(InodeId(last_inode.0 + (1 << 20))));
     assert_eq!(more.err(), Some(Status::Busy), "the table is full");
     assert!(leader.query(A, report(InodeId(1 << 20))).is_ok());
@@ -431,7 +431,9 @@ fn stale_return_keeps_regranted_delegation() {
     // have lower request IDs.
     let newest = std::mem::take(&mut leader.last_request);
     leader.renew(A).unwrap();
-    leader.call(A, Request::ReturnRights { rights: vec![(ino, Delegation::READ)] }).unwrap();
+    leader
+        .call(A, Request::ReturnDelegations { delegations: vec![(ino, Delegation::READ)] })
+        .unwrap();
     leader.last_request = newest;
     leader.links.insert(A, new);
     leader.renew(A).unwrap();
@@ -507,7 +509,9 @@ fn fresh_return_on_older_connection_is_accepted() {
     leader.connect(A);
     leader.query(A, Query::Attributes { ino }).unwrap();
     leader.links.insert(A, old);
-    leader.call(A, Request::ReturnRights { rights: vec![(ino, Delegation::READ)] }).unwrap();
+    leader
+        .call(A, Request::ReturnDelegations { delegations: vec![(ino, Delegation::READ)] })
+        .unwrap();
     leader.op(B, chmod(ino, 0o600)).unwrap();
     assert!(leader.recalls(A).is_empty());
 }

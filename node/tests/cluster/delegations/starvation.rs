@@ -1,6 +1,5 @@
 //! A busy session must not keep other requests waiting forever.
 
-use dfs_proto::level::Needs;
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::namespace::{AllocateMode, Fork, SyncStage};
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
@@ -12,7 +11,7 @@ use super::*;
 fn with_quota(bytes: u64) -> (Leader, InodeId) {
     let (mut leader, ino) = with_directory(&[A, B]);
     let limits = Some(QuotaLimits { bytes: Some(bytes), files: None });
-    leader.op(A, Op::SetQuota(Needs(SetQuota { ino, limits, user: None }))).unwrap();
+    leader.op(A, Op::SetQuota(SetQuota { ino, limits, user: None })).unwrap();
     (leader, ino)
 }
 
@@ -107,13 +106,15 @@ fn writer_does_not_starve_fork_into_its_quota() {
         leader.op(A, Op::Link { ino: large, parent: source, name }).unwrap();
     }
     let ino = add_entry(&mut leader, parent, "log", NewKind::File);
-    leader.call(A, Request::ReturnRights { rights: vec![(ino, Delegation::READ)] }).unwrap();
+    leader
+        .call(A, Request::ReturnDelegations { delegations: vec![(ino, Delegation::READ)] })
+        .unwrap();
     let acquires = |leader: &mut Leader| {
         leader.op(B, Op::AcquireWrite { ino }).unwrap();
         leader.node.namespace().writer(ino).is_some()
     };
     assert!(acquires(&mut leader));
-    let fork = Op::Fork(Needs(Fork::new(source, (parent, name("copy")), None)));
+    let fork = Op::Fork(Fork::new(source, (parent, name("copy")), None));
     let is_refused = |leader: &mut Leader| {
         assert_eq!(leader.op(A, fork.clone()), Err(Status::Busy));
         leader.advance_renewing(Duration::from_millis(100), &[A, B]);

@@ -1,7 +1,6 @@
 //! Forks (copy-on-write copies of a directory) and subtree removals must first recall the write
 //! delegations inside the subtree, so that they see all buffered changes.
 
-use dfs_proto::level::Needs;
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::namespace::{AllocateMode, Fork, RemoveTree};
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
@@ -18,8 +17,8 @@ pub(super) fn with_directory(sessions: &[u64]) -> (Leader, InodeId) {
     assert_eq!(leader.node.namespace().level(), Level::OWN);
     let reply = leader.op(sessions[0], create_in(ROOT, "d", NewKind::Directory, false)).unwrap();
     let OpReply::Entry { attributes, .. } = reply.0 else { panic!("{reply:?}") };
-    let rights = vec![(attributes.ino, RETAINED)];
-    leader.call(sessions[0], Request::ReturnRights { rights }).unwrap();
+    let delegations = vec![(attributes.ino, RETAINED)];
+    leader.call(sessions[0], Request::ReturnDelegations { delegations }).unwrap();
     (leader, attributes.ino)
 }
 
@@ -38,11 +37,11 @@ impl Leader {
 }
 
 fn fork(source: InodeId, text: &str) -> Op {
-    Op::Fork(Needs(Fork::new(source, (ROOT, name(text)), None)))
+    Op::Fork(Fork::new(source, (ROOT, name(text)), None))
 }
 
 fn remove_tree(text: &str) -> Op {
-    Op::RemoveTree(Needs(RemoveTree { parent: ROOT, name: name(text), required_owner: None }))
+    Op::RemoveTree(RemoveTree { parent: ROOT, name: name(text), required_owner: None })
 }
 
 fn recall(ino: InodeId) -> Recall {
@@ -76,13 +75,13 @@ fn fork_recalls_write_delegations() {
     let (new, write_granted) = leader.create_at(B, directory, "new");
     assert!(!write_granted);
     let refused = leader.op(B, Op::AcquireWrite { ino: new }).unwrap().0;
-    assert!(matches!(refused, OpReply::WriteRight { granted: false, .. }), "{refused:?}");
+    assert!(matches!(refused, OpReply::WriteDelegation { granted: false, .. }), "{refused:?}");
     leader.return_write(A, own);
     assert_eq!(leader.response(A, fork_request), None);
     leader.return_write(B, other);
     assert!(!is_partial(leader.response(A, fork_request)));
     let granted = leader.op(B, Op::AcquireWrite { ino: new }).unwrap().0;
-    assert!(matches!(granted, OpReply::WriteRight { granted: true, .. }), "{granted:?}");
+    assert!(matches!(granted, OpReply::WriteDelegation { granted: true, .. }), "{granted:?}");
 }
 
 #[test]
@@ -113,9 +112,8 @@ fn fork_does_not_evict_directory_holder() {
     let (mut leader, directory) = with_directory(&[A, B]);
     leader.op(B, Op::AcquireWrite { ino: directory }).unwrap();
     assert_eq!(leader.node.namespace().writer(directory), Some(SessionId(B)));
-    let find = |path: &[&str]| {
-        Request::Query(Query::Find(Needs(path.iter().map(|text| name(text)).collect())))
-    };
+    let find =
+        |path: &[&str]| Request::Query(Query::Find(path.iter().map(|text| name(text)).collect()));
     let found = leader.send(A, find(&["d"]));
     assert_eq!((leader.response(A, found), leader.recalls(B)), (None, vec![recall(directory)]));
     leader.advance_renewing(2 * limits::SESSION_LEASE, &[A]);
@@ -173,7 +171,7 @@ fn deep_directory_is_not_treated_as_removed() {
 fn pending_quota_check_blocks_write_delegations() {
     let (mut leader, directory) = with_directory(&[A, B]);
     let limits = Some(QuotaLimits { bytes: Some(500 << 20), files: None });
-    leader.op(A, Op::SetQuota(Needs(SetQuota { ino: directory, limits, user: None }))).unwrap();
+    leader.op(A, Op::SetQuota(SetQuota { ino: directory, limits, user: None })).unwrap();
     let reply = leader.op(A, create_in(directory, "large", NewKind::File, false)).unwrap();
     let OpReply::Entry { attributes: large, .. } = reply.0 else { panic!("{reply:?}") };
     // The quota charges a file's size once per hard link. With 90 links, a 5 MiB file nearly fills
@@ -182,7 +180,9 @@ fn pending_quota_check_blocks_write_delegations() {
         let name = name(&link.to_string());
         leader.op(A, Op::Link { ino: large.ino, parent: directory, name }).unwrap();
     }
-    leader.call(A, Request::ReturnRights { rights: vec![(directory, RETAINED)] }).unwrap();
+    leader
+        .call(A, Request::ReturnDelegations { delegations: vec![(directory, RETAINED)] })
+        .unwrap();
     let (first, is_granted) = leader.create_at(B, directory, "first");
     assert!(is_granted);
     let range = ByteRange { offset: 0, length: 5 << 20 };
@@ -203,7 +203,7 @@ fn removal_suspends_unresponsive_writer() {
     let inodes = leader.node.namespace().usage().inodes;
     let removal = leader.request(A, remove_tree("d"));
     let answer = leader.keep_asking(A, removal, 2 * limits::SESSION_LEASE);
-    assert!(matches!(answer, Some(Ok(Response::Relinked(Needs((OpReply::Done, ..)))))));
+    assert!(matches!(answer, Some(Ok(Response::Relinked { replied: OpReply::Done, .. }))));
     assert_eq!(leader.renew(B), Err(Status::RightLost));
     leader.advance_renewing(Duration::from_secs(5), &[A]);
     assert_eq!(leader.node.namespace().usage().inodes, inodes - 1, "B may have the file open");
@@ -292,7 +292,7 @@ fn reader_does_not_keep_removed_fork_alive() {
 fn writer_does_not_keep_removed_subtree_alive() {
     let (mut leader, directory) = with_directory(&[A, B]);
     let ino = fill(&mut leader, directory, NewKind::File)[0];
-    leader.call(A, Request::ReturnRights { rights: vec![(ino, RETAINED)] }).unwrap();
+    leader.call(A, Request::ReturnDelegations { delegations: vec![(ino, RETAINED)] }).unwrap();
     assert_freed_despite(leader, "d", |leader| _ = leader.op(B, Op::AcquireWrite { ino }).unwrap());
 }
 

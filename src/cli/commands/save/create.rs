@@ -89,7 +89,7 @@ pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, F
 /// owning the directory is not enough, because a save reveals everybody's files.
 fn act_as_saver(target: &Path, report: &StatusReport) -> Option<ActingUser> {
     ActingUser::owner_of(&target.join(SAVES)).or_else(|| {
-        let saver = report.findings.0.saves.0.as_ref()?.report.as_ref()?;
+        let saver = report.findings.saves.as_ref()?.report.as_ref()?;
         let is_same =
             Path::new(&saver.directory).canonicalize().ok()? == target.canonicalize().ok()?;
         is_same.then(|| ActingUser::owner_of(target))?
@@ -187,9 +187,8 @@ impl SaveRun<'_> {
                 safeguards::check_scheduled_save(cluster, options.target, &last, saved.files)?;
             }
         }
-        let saving =
-            store.report().as_ref().unwrap_or(&cluster.report).findings.0.compression_saving.0;
-        let saving = saving.max(cluster.report.findings.0.compression_saving.0);
+        let saving = store.report().as_ref().unwrap_or(&cluster.report).findings.compression_saving;
+        let saving = saving.max(cluster.report.findings.compression_saving);
         save.time = time;
         save.compressed = saving > 0;
         save.copy = options.is_copy;

@@ -10,7 +10,6 @@ use std::mem;
 use std::rc::Rc;
 
 use dfs_client::{Call, Client};
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, Replicas};
@@ -133,9 +132,7 @@ impl Place {
     fn removal(&self, kind: Kind) -> Op {
         let (parent, name) = (self.parent, self.name.clone());
         match kind {
-            Kind::Directory => {
-                Op::RemoveTree(Needs(RemoveTree { parent, name, required_owner: None }))
-            }
+            Kind::Directory => Op::RemoveTree(RemoveTree { parent, name, required_owner: None }),
             _ => Op::Unlink { parent, name },
         }
     }
@@ -227,7 +224,7 @@ impl<'a> Extractor<'a> {
 
         let create = write::create(place.parent, place.name, NewKind::Directory, 0o700, (0, 0));
         let directory = write::created(self.client.call(create))?;
-        write::created(self.client.call(Call::Op(Op::OpenSnapshots(Needs(directory)))))
+        write::created(self.client.call(Call::Op(Op::OpenSnapshots(directory))))
     }
 
     fn freeze_images(&mut self, batch: &[Step], store: InodeId) -> Result<(), Failure> {

@@ -6,7 +6,6 @@
 use std::collections::{HashMap, HashSet};
 
 use dfs_client::Client;
-use dfs_proto::level::Needs;
 use dfs_proto::limits::READDIR_ENTRIES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Cookie, InodeId, Name};
@@ -160,8 +159,8 @@ fn next_pages(client: &Client, pending: &[Unlisted]) -> Result<Vec<Option<OwnEnt
     let batch = pending.iter().rev().take(READDIR_ENTRIES_MAX).map(|it| (it.ino, it.after));
     let expected = 1..=batch.len();
 
-    match client.query(Query::OwnEntries(Needs(batch.collect())))? {
-        QueryReply::OwnEntries(Needs(pages)) if expected.contains(&pages.len()) => Ok(pages),
+    match client.query(Query::OwnEntries(batch.collect()))? {
+        QueryReply::OwnEntries(pages) if expected.contains(&pages.len()) => Ok(pages),
         _ => Err(Status::Malformed),
     }
 }

@@ -306,7 +306,7 @@ impl Entry {
             ctime: UnixTime(attributes.ctime),
             size: (kind == Kind::File).then_some(attributes.size),
             device,
-            replicas: attributes.replicas.0.chosen().and(Some(attributes.replicas.0)),
+            replicas: attributes.replicas.chosen().and(Some(attributes.replicas)),
             ..Entry::default()
         }
     }

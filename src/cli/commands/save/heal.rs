@@ -47,7 +47,7 @@ pub fn run(store: &Store, directory: &Path) -> Result<(), Failure> {
     let mut result = Ok(());
     let read = |hash| packs.read(ObjectName(hash)).map_err(|why| result = Err(why)).ok();
     let saved = lost.into_iter().filter_map(read).map(Bytes::from);
-    client.set_compression(report.findings.0.compression_saving.0 > 0);
+    client.set_compression(report.findings.compression_saving > 0);
     upload(client, saved).map_err(|status| Failure::status("upload", status))?;
     result.map_err(Failure::new)
 }

@@ -132,7 +132,7 @@ impl Version {
     /// because the log also grows without changes, and no further save would follow.
     pub fn current(store: &Store) -> Option<Version> {
         let report = store.report().ok().filter(|report| report.from_leader)?;
-        let saves = report.findings.0.saves.0.filter(|saves| !saves.has_unsaved_changes);
+        let saves = report.findings.saves.filter(|saves| !saves.has_unsaved_changes);
         let index = match saves.map(|saves| saves.state) {
             Some(state) if state.newest.cluster == report.cluster => state.saved?,
             Some(_) => return cluster(store).ok()?.ancestry.includes.into_iter().next(),

@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use dfs_client::internal::{DataCall, submit_data};
 use dfs_client::{Call, Client, Reply, Space};
-use dfs_proto::level::Needs;
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -34,11 +33,11 @@ const RELEASE_DIVISOR: u64 = 32;
 /// Announces a save, and returns its pin file if the cluster has such. The file stays open until
 /// the session ends.
 pub fn begin_save(store: &Store) -> Result<Option<InodeId>, Failure> {
-    if store.map()?.level.0 < COPIES_SINCE {
+    if store.map()?.level < COPIES_SINCE {
         return Ok(None);
     }
     let client = store.client();
-    let opened = write::created(client.call(Call::Op(Op::BeginSave(Needs(())))))
+    let opened = write::created(client.call(Call::Op(Op::BeginSave)))
         .and_then(|ino| client.call(Call::Open { ino }).map(|_| ino));
     match opened {
         Err(status @ Status::Interrupted) => Err(Failure::status("cannot save", status)),

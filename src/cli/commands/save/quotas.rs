@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use dfs_client::{Call, Client};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
@@ -22,8 +21,8 @@ pub fn read<'a>(
     if inos.is_empty() {
         return Ok(BTreeMap::new());
     }
-    match client.query(Query::QuotaPolicies(Needs(inos))) {
-        Ok(QueryReply::QuotaPolicies(Needs(found))) => Ok(found.into_iter().collect()),
+    match client.query(Query::QuotaPolicies(inos)) {
+        Ok(QueryReply::QuotaPolicies(found)) => Ok(found.into_iter().collect()),
         // The cluster is too old to support this query, so no quotas are saved.
         Err(Status::NotSupported) => Ok(BTreeMap::new()),
         other => {
@@ -33,7 +32,7 @@ pub fn read<'a>(
 }
 
 pub fn removal(ino: InodeId) -> Call {
-    Call::Op(Op::SetQuota(Needs(SetQuota { ino, limits: None, user: None })))
+    Call::Op(Op::SetQuota(SetQuota { ino, limits: None, user: None }))
 }
 
 /// A quota to set once its directory is complete, because the contents may exceed it.
@@ -57,13 +56,12 @@ impl PendingQuota {
     /// restore.
     pub fn restore(self, client: &Client, destination: InodeId) -> Result<Option<String>, Failure> {
         let PendingQuota { display_path, set } = self;
-        let outcome =
-            client.query(Query::Quota(Needs(destination))).and_then(|reply| match reply {
-                QueryReply::Quota(Needs(Some(existing))) => {
-                    Ok(existing.directory == set.ino && Some(existing.limits) == set.limits)
-                }
-                _ => client.call(Call::Op(Op::SetQuota(Needs(set)))).map(|_| true),
-            });
+        let outcome = client.query(Query::Quota(destination)).and_then(|reply| match reply {
+            QueryReply::Quota(Some(existing)) => {
+                Ok(existing.directory == set.ino && Some(existing.limits) == set.limits)
+            }
+            _ => client.call(Call::Op(Op::SetQuota(set))).map(|_| true),
+        });
         match outcome {
             Ok(true) => Ok(None),
             Ok(false) | Err(Status::InvalidArgument) => Ok(Some(format!(

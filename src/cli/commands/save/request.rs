@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use dfs_proto::health::{self, Code};
-use dfs_proto::level::Needs;
 use dfs_proto::wire::internal::saves::{COPIES_SINCE, SavesReport, Task};
 use dfs_proto::wire::namespace::Query;
 use serde_json::json;
@@ -18,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub fn run(store: &Store, as_json: bool) -> Result<(), Failure> {
     let saves = wait_for_save(store)?;
     let name = saves.state.newest.name;
-    let warning = saves.report.and_then(|report| report.notes.0.warning);
+    let warning = saves.report.and_then(|report| report.notes.warning);
     let text = || match &warning {
         Some(warning) => format!("wrote save {name}, which {warning}\n"),
         None => format!("wrote save {name}\n"),
@@ -32,10 +31,10 @@ fn wait_for_save(store: &Store) -> Result<SavesReport, Failure> {
     loop {
         let report = store.report().map_err(|error| Failure::status("status", error.status))?;
         if report.from_leader {
-            let Some(saves) = report.findings.0.saves.0.as_deref() else {
+            let Some(saves) = report.findings.saves.as_deref() else {
                 return Err(Failure::new("no node runs with --saves; use `dfs save DIRECTORY`"));
             };
-            if report.trees.0.level < COPIES_SINCE {
+            if report.metadata.level < COPIES_SINCE {
                 return Err(Failure::new("--now works only once all nodes run this release"));
             }
             let index = *wanted.get_or_insert(report.applied);
@@ -51,7 +50,7 @@ fn wait_for_save(store: &Store) -> Result<SavesReport, Failure> {
             }
         }
         // Repeat the request, because a new leader does not know of it.
-        let request = Query::SaveNow(Needs(wanted.unwrap_or(0)));
+        let request = Query::SaveNow(wanted.unwrap_or(0));
         store.client().query(request).map_err(|status| Failure::status("save", status))?;
         interrupt::pause(POLL_INTERVAL)?;
     }

@@ -260,7 +260,7 @@ fn restore(
     }
 
     let forking = match destination {
-        _ if store.map()?.level.0 < FORKS_SINCE => Forking::None,
+        _ if store.map()?.level < FORKS_SINCE => Forking::None,
         Destination::New => Forking::All,
         Destination::Into { .. } => Forking::BelowTop,
     };
@@ -520,8 +520,8 @@ fn inherited_policy(
     let replicas = match save.policy {
         // This save records replica counts, so an entry without one had the cluster's default.
         // Inherit the destination's count only if it is higher.
-        true => Replicas::default().or_more(nearest.replicas.0, &store.map()?),
-        false => nearest.replicas.0,
+        true => Replicas::default().or_more(nearest.replicas, &store.map()?),
+        false => nearest.replicas,
     };
     Ok((nearest.ino, replicas))
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use dfs_proto::health;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::types::ClusterId;
 use dfs_proto::wire::internal::saves::{
     Order, SETTINGS_VARIABLE, SaveId, SaveNotes, Task, TaskOutput, TaskSettings,
@@ -60,7 +60,7 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
             newest
         }
         Task::Restore => restore(&Store::early_opener(global)?()?, directory, &order)?,
-        Task::Save(previous) | Task::Copy(Needs(previous)) => {
+        Task::Save(previous) | Task::Copy(previous) => {
             save(global, directory, &order, previous, keep.unwrap_or(KEEP))?
         }
     };
@@ -136,7 +136,7 @@ fn mark_as_unrestored(directory: &Path, name: &str) -> Result<(), Failure> {
 }
 
 fn report(notes: SaveNotes) {
-    Level::OWN.on_link(|| progress::print_for_node(&TaskOutput::Notes(Needs(notes))));
+    Level::OWN.on_link(|| progress::print_for_node(&TaskOutput::Notes(notes)));
 }
 
 /// Writes the successor or a copy of `previous`.

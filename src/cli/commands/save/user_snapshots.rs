@@ -5,7 +5,6 @@ use std::ffi::OsStr;
 
 use dfs_client::internal::attributes;
 use dfs_client::{Call, Client, ReadDir};
-use dfs_proto::level::Needs;
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name, ROOT};
@@ -47,8 +46,8 @@ pub fn list(store: &Store, top: &TreePath) -> Result<Found, Failure> {
     let mut all = Found::default();
     let mut after = subtrees::are_supported(store)?.then_some(InodeId(0));
     while let Some(ino) = after {
-        let reply = store.client().query(Query::Snapshots(Needs(ino))).map_err(failed)?;
-        let QueryReply::Snapshots(Needs(page)) = reply else {
+        let reply = store.client().query(Query::Snapshots(ino)).map_err(failed)?;
+        let QueryReply::Snapshots(page) = reply else {
             return Err(failed(Status::Malformed));
         };
         after = page.last().map(|last| last.snapshots);

@@ -698,8 +698,7 @@ impl<'a> Saver<'a> {
                     // itself, whose files have the same fingerprints but no hard links.
                     entry.link = key.link(&attributes);
                     // The previous save may be from a release that did not record replica counts.
-                    entry.replicas =
-                        attributes.replicas.0.chosen().and(Some(attributes.replicas.0));
+                    entry.replicas = attributes.replicas.chosen().and(Some(attributes.replicas));
                     self.progress.add(0, entry.size.unwrap_or(0));
                     items.push(Ok(Item { cookie, key, entry, children }));
                 }

@@ -116,7 +116,7 @@ impl Stats {
         };
         let problems = health::problems(&later.status, None);
         let directories = later.nodes.iter().flat_map(|node| &node.directories);
-        let contended = later.status.findings.0.contended.0.iter();
+        let contended = later.status.findings.contended.iter();
         Stats {
             sentence: health::sentence(&later.status, &problems),
             severity: health::severity(&problems),

@@ -41,7 +41,7 @@ fn activity(id: u64, seconds: u64) -> NodeActivity {
 /// Three nodes. The last does not report its activity.
 fn cluster(seconds: u64) -> ClusterActivity {
     let mut status = report();
-    status.findings.0.contended.0 = vec![DirectoryActivity { path: "/db".into(), per_minute: 60 }];
+    status.findings.contended = vec![DirectoryActivity { path: "/db".into(), per_minute: 60 }];
     ClusterActivity { status, nodes: vec![activity(1, seconds), activity(2, seconds)] }
 }
 

@@ -12,7 +12,6 @@
 use bytes::Bytes;
 use dfs_proto::cluster::map::Member;
 use dfs_proto::internal::REWRITES_SINCE;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, NodeId};
@@ -116,7 +115,7 @@ impl DataPath {
             let range = ByteRange { offset: 0, length: length.into() };
             if let Some((_, bytes)) = self.writeback.dirty.within(ino, range).into_iter().next() {
                 // The session's reservation covers the chunk.
-                let is_granted = map.level.0 >= REWRITES_SINCE;
+                let is_granted = map.level >= REWRITES_SINCE;
                 chunks
                     .push((ino, NewChunk { is_granted, ..NewChunk::new(hash, bytes, upload_id) }));
             }
@@ -136,12 +135,12 @@ impl DataPath {
     /// as committed in the cached attributes and layout from then on.
     pub(super) fn build_name_change(&mut self, cluster: &mut Cluster, mut name: NewName) -> Change {
         let Some((content, chunk)) = self.take_data(cluster, name.ino) else {
-            return Change::Name(Needs(name));
+            return Change::Name(name);
         };
         name.content = Some(content);
         match chunk {
-            Some(chunk) => Change::StoredName(Needs(StoredName { name, chunk })),
-            None => Change::Name(Needs(name)),
+            Some(chunk) => Change::StoredName(StoredName { name, chunk }),
+            None => Change::Name(name),
         }
     }
 

@@ -15,7 +15,6 @@
 //! yet. [`Cluster::on_batch_applied`] describes what happens once the leader has the inode.
 
 use dfs_proto::internal::{Inherited, XattrRequest};
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrFlags};
 use dfs_proto::status::Status;
@@ -266,7 +265,7 @@ impl DataPath {
         require(cluster.has_write_delegation(ino))?;
         self.check_dirty_data(cluster, ino)?;
         let new = NewName { ino, parent, name: name.clone(), from: None, content: None };
-        let time = self.admit(cluster, &Change::Name(Needs(new.clone())))?;
+        let time = self.admit(cluster, &Change::Name(new.clone()))?;
         self.charge_quota_for_link(cluster, None, parent, ino)?;
         let entry = JournalEntry { at: time, change: self.build_name_change(cluster, new) };
         cluster.cache.delegated_dirs.link(parent, name, ino, kind);

@@ -13,7 +13,6 @@
 //! These predictors only choose what to prefetch; the [allowance](crate::metadata::allowance)
 //! limits the cost. Nothing that another client is writing is prefetched.
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, Cookie, Delegation, FileKind, InodeId};
@@ -93,7 +92,7 @@ pub(crate) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
     let inos = Vec::from_iter([ino].into_iter().chain(following).take(limits::LAYOUTS_ANSWER_MAX));
     if inos.len() > 1 {
         cluster.cache.allowance.spend(inos.len() as u64 * QUERY_BYTES);
-        cluster.send_prefetch(Query::XattrSets(Needs(inos)), RequestPurpose::Ignored);
+        cluster.send_prefetch(Query::XattrSets(inos), RequestPurpose::Ignored);
     }
 }
 

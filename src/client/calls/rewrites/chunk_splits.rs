@@ -11,7 +11,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use dfs_proto::internal::{ChunkExtents, WriteCondition, extents_digest, scattered_digest};
-use dfs_proto::level::Needs;
 use dfs_proto::limits::{SLOT_BYTES, SLOT_EXTENTS_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
@@ -82,7 +81,7 @@ impl Splits {
     pub(crate) fn on_result(&mut self, result: Result<Reply, Failure>) -> SplitStep {
         let search = self.current.as_ref().expect("a split is running");
         match result {
-            Ok(Reply::Query(QueryReply::ChunkExtents(Needs(page)))) => self.on_page(page),
+            Ok(Reply::Query(QueryReply::ChunkExtents(page))) => self.on_page(page),
             Ok(Reply::Bytes(chunk)) if ChunkHash::of(&chunk) == search.hash => {
                 plan_split(&search.extents, &chunk, &self.slots).unwrap_or_else(|| self.stop())
             }
@@ -94,7 +93,7 @@ impl Splits {
 
     fn search(&mut self, hash: ChunkHash, first_slot: u64) -> SplitStep {
         self.current = Some(Search { hash, first_slot, references: None, extents: Vec::new() });
-        SplitStep::Query(Query::ChunkExtents(Needs((self.ino, hash, first_slot))))
+        SplitStep::Query(Query::ChunkExtents { ino: self.ino, hash, from_slot: first_slot })
     }
 
     fn on_page(&mut self, page: ChunkExtents) -> SplitStep {
@@ -117,7 +116,9 @@ impl Splits {
         }
         let hash = search.hash;
         match next_slot {
-            Some(slot) => SplitStep::Query(Query::ChunkExtents(Needs((self.ino, hash, slot)))),
+            Some(slot) => {
+                SplitStep::Query(Query::ChunkExtents { ino: self.ino, hash, from_slot: slot })
+            }
             None if search.first_slot > 0 => self.search(hash, 0),
             // Another file shares the chunk.
             None => self.stop(),

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use bytes::BytesMut;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -47,13 +46,13 @@ impl DataPath {
         let mut calls = Vec::new();
         let mut files = Vec::new();
         for id in members {
-            if let Some(Op::CompactFiles(Needs(file))) = self.leave_group(id) {
+            if let Some(Op::CompactFiles(file)) = self.leave_group(id) {
                 calls.push(id);
                 files.extend(file);
             }
         }
         if !calls.is_empty() {
-            cluster.send_op(Op::CompactFiles(Needs(files)), RequestPurpose::SmallFiles(calls));
+            cluster.send_op(Op::CompactFiles(files), RequestPurpose::SmallFiles(calls));
         }
     }
 }

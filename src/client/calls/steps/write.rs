@@ -320,16 +320,16 @@ impl DataPath {
     pub(crate) fn next_commit(&mut self, cluster: &mut Cluster, id: CallId) -> Option<Op> {
         let write = self.table.write_mut(id)?;
         let ino = write.ino;
-        let returns_right = write.is_last_part()
-            && matches!(write.purpose, WritePurpose::Writeback(options) if options.returns_right)
+        let returns_delegation = write.is_last_part()
+            && matches!(write.purpose, WritePurpose::Writeback(options) if options.returns_delegation)
             && self.writeback.may_return_with_commit(cluster, ino, self.locks.has_any(ino))
             && !self.locks.has_unpublished(ino);
-        let mut op = write.next_commit(returns_right)?;
+        let mut op = write.next_commit(returns_delegation)?;
         if let Op::Commit(commits) = &mut op {
             let step = cluster.requests.commit_dependency(&cluster.io, ino).unwrap_or(0);
             commits.iter_mut().for_each(|commit| commit.after_step = step);
         }
-        if returns_right {
+        if returns_delegation {
             cluster.update_write_state(ino, |state| state.is_return_in_commit = true);
         }
         let Op::Write { patches, .. } = &op else { return Some(op) };

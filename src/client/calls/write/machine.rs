@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::internal::WriteCondition;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -298,7 +297,7 @@ impl Write {
     /// that is not retrying, has not failed, and will not return the write delegation.
     pub(crate) fn extensible_options(&mut self) -> Option<&mut CommitOptions> {
         let WritePurpose::Writeback(options) = &mut self.purpose else { return None };
-        (self.stall.refusals == 0 && self.failed.is_none() && !options.returns_right)
+        (self.stall.refusals == 0 && self.failed.is_none() && !options.returns_delegation)
             .then_some(options)
     }
 
@@ -381,7 +380,7 @@ impl Write {
     ///   invalidation, which must finish before other sessions change the file.
     pub(crate) fn may_follow_batch(&self) -> bool {
         self.stall.refusals == 0
-            && matches!(self.purpose, WritePurpose::Writeback(options) if !options.returns_right)
+            && matches!(self.purpose, WritePurpose::Writeback(options) if !options.returns_delegation)
     }
 
     /// Backpressure: whether the next commit is ready but should wait, so that the file's wasted
@@ -394,18 +393,18 @@ impl Write {
             && now < *self.throttled_since.get_or_insert(now) + THROTTLE_MAX
     }
 
-    /// Builds the next commit if it is ready. With `returns_right`, it also gives up the write
+    /// Builds the next commit if it is ready. With `returns_delegation`, it also gives up the write
     /// delegation.
-    pub(crate) fn next_commit(&mut self, returns_right: bool) -> Option<Op> {
-        let op = self.peek_commit(returns_right)?;
+    pub(crate) fn next_commit(&mut self, returns_delegation: bool) -> Option<Op> {
+        let op = self.peek_commit(returns_delegation)?;
         let part = self.parts.front_mut()?;
         part.state = CommitState::InFlight;
-        part.returns_right = returns_right;
+        part.returns_delegation = returns_delegation;
         Some(op)
     }
 
     /// Like [`Self::next_commit`], but does not record the commit as sent.
-    pub(crate) fn peek_commit(&self, returns_right: bool) -> Option<Op> {
+    pub(crate) fn peek_commit(&self, returns_delegation: bool) -> Option<Op> {
         let ino = self.ino;
         let part = self.parts.front().filter(|_| self.is_ready())?;
         let patches = part.patches.clone();
@@ -426,14 +425,14 @@ impl Write {
                     chunks,
                     kill_privileges,
                     written_at,
-                    returns_right,
+                    returns_delegation,
                 }])
             }
             WritePurpose::Compaction { slot, version, .. } => {
                 Op::Compact { ino, slot, slot_version: version, patches, chunks }
             }
             WritePurpose::SmallFile(version) => {
-                Op::CompactFiles(Needs(vec![CompactedFile { ino, version, patches, chunks }]))
+                Op::CompactFiles(vec![CompactedFile { ino, version, patches, chunks }])
             }
         })
     }
@@ -453,7 +452,7 @@ impl Write {
             original.committed += part.patches.iter().map(|it| it.length as usize).sum::<usize>();
         }
         // Success supersedes the uncertain outcomes of earlier attempts.
-        self.returned = part.returns_right;
+        self.returned = part.returns_delegation;
         let (written, replied) = match replied {
             OpReply::Written { offset, attributes } => {
                 let offset = *self.offset.get_or_insert(offset);
@@ -470,7 +469,7 @@ impl Write {
     /// part, and whether it was the last.
     pub(crate) fn pretend_committed(&mut self) -> (InodeId, u64, bool) {
         let part = self.parts.pop_front().unwrap_or_default();
-        self.returned = part.returns_right;
+        self.returned = part.returns_delegation;
         (self.ino, part.end(), self.is_complete())
     }
 
@@ -522,7 +521,8 @@ impl Write {
             refusal,
             Refusal::Final(Status::TimedOut | Status::Unavailable | Status::Disconnected)
         );
-        self.returned |= may_be_applied && self.parts.front().is_some_and(|it| it.returns_right);
+        self.returned |=
+            may_be_applied && self.parts.front().is_some_and(|it| it.returns_delegation);
         if let Some(status) = self.failed {
             return WriteStep::Fail(status);
         }
@@ -637,7 +637,7 @@ pub(crate) fn with_condition(op: Op, condition: WriteCondition, can_rewrite: boo
             if can_rewrite || condition != WriteCondition::None =>
         {
             let write = WriteIf { ino, condition, patches, chunks, kill_privileges, can_rewrite };
-            Op::WriteIf(Needs(write))
+            Op::WriteIf(write)
         }
         op => op,
     }

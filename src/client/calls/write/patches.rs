@@ -87,7 +87,7 @@ pub(crate) struct WritePart {
     pub(crate) chunks: Vec<Chunk>,
     pub(crate) state: CommitState,
     /// Whether the commit also returns the write delegation.
-    pub(crate) returns_right: bool,
+    pub(crate) returns_delegation: bool,
 }
 
 impl WritePart {

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::level::Needs;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::batch::{Change, Coalesced, CoalescedDirectory, JournalEntry};
 
@@ -87,7 +86,7 @@ pub(super) fn append_entry(
     }
     let last = steps.pop_if(|last| matches!(last.change, Change::Undone(_)));
     let (before, mut summary) = match last.map(|last| (last.change.places(), last.change)) {
-        Some((places, Change::Undone(Needs(summary)))) => (places, summary),
+        Some((places, Change::Undone(summary))) => (places, summary),
         _ => (0, Coalesced::default()),
     };
     summary.steps += 1;
@@ -102,7 +101,7 @@ pub(super) fn append_entry(
             None => summary.directories.push(CoalescedDirectory { ino, changes: 1, at: entry.at }),
         }
     }
-    let change = Change::Undone(Needs(summary));
+    let change = Change::Undone(summary);
     let added = change.places() - before;
     steps.push(JournalEntry { at: entry.at, change });
     added

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::internal::{IdMap, avoidable_bytes_in, record_bytes, replace_presence};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::posix::xattr::XattrFlags;
@@ -110,7 +110,7 @@ impl Entry {
 /// The inode, description and length of the file data that the change carries.
 fn data_of(change: &Change) -> Option<(InodeId, &NewContent, u64)> {
     let name = match change {
-        Change::Name(Needs(name)) | Change::StoredName(Needs(StoredName { name, .. })) => name,
+        Change::Name(name) | Change::StoredName(StoredName { name, .. }) => name,
         _ => return None,
     };
     let content = name.content.as_ref()?;
@@ -256,8 +256,8 @@ impl Journal {
                 NEW_DENTRY_CHARGE + (name.as_bytes().len() + kind.target().len()) as u64
             }
             Change::Rename { to_name, .. } => to_name.as_bytes().len() as u64,
-            Change::Name(Needs(NewName { name, from, .. }))
-            | Change::StoredName(Needs(StoredName { name: NewName { name, from, .. }, .. })) => {
+            Change::Name(NewName { name, from, .. })
+            | Change::StoredName(StoredName { name: NewName { name, from, .. }, .. }) => {
                 let record = if from.is_none() { NEW_DENTRY_CHARGE } else { 0 };
                 record + name.as_bytes().len() as u64
             }
@@ -508,13 +508,12 @@ impl Journal {
     /// The last entry that the operation must not overtake. `write_set` is its write set, if known.
     pub(super) fn last_before_op(&self, op: &Op, write_set: Option<&WriteSet>) -> Option<u64> {
         let footprint = op.footprint();
-        if let Op::Write { ino, .. }
-        | Op::WriteIf(Needs(WriteIf { ino, .. }))
-        | Op::Compact { ino, .. } = op
+        if let Op::Write { ino, .. } | Op::WriteIf(WriteIf { ino, .. }) | Op::Compact { ino, .. } =
+            op
         {
             return self.last_before_write(*ino);
         }
-        if let Op::MarkRead(Needs(reads)) = op {
+        if let Op::MarkRead(reads) = op {
             return reads.iter().filter_map(|(ino, _)| self.last_entry_of(*ino)).max();
         }
         // A commit need not wait here. It carries the number of the entry that it depends on, and
@@ -539,8 +538,8 @@ impl Journal {
         match request {
             Request::Query(query) => match query {
                 Query::Lookup { parent: ino, .. }
-                | Query::LookupFile(Needs((ino, _)))
-                | Query::Files(Needs((ino, _)))
+                | Query::LookupFile { parent: ino, .. }
+                | Query::Files { directory: ino, .. }
                 | Query::Attributes { ino }
                 | Query::ReadLink { ino }
                 | Query::ReadDirectory { ino, .. }
@@ -549,7 +548,7 @@ impl Journal {
                 | Query::Release { ino, .. }
                 | Query::TestLock { ino, .. }
                 | Query::Seek { ino, .. }
-                | Query::ChunkExtents(Needs((ino, ..)))
+                | Query::ChunkExtents { ino, .. }
                 | Query::Xattr { ino, .. }
                 | Query::Xattrs { ino } => self.last_entry_of(*ino),
                 Query::Resolve { .. }
@@ -570,7 +569,7 @@ impl Journal {
                 | Query::LeaveLockQueue { .. }
                 | Query::SaveNow(_)
                 | Query::Breakdown(_)
-                | Query::MountsAtRisk(_)
+                | Query::MountsAtRisk
                 | Query::XattrSets(_)
                 | Query::Layouts { .. } => None,
             },
@@ -683,7 +682,7 @@ impl Journal {
         }
         match xattrs.is_empty() {
             true => (Op::Batch(batch), count),
-            false => (Op::XattrBatch(Needs((batch, xattrs))), count),
+            false => (Op::XattrBatch { batch, xattrs }, count),
         }
     }
 
@@ -723,7 +722,7 @@ impl Journal {
     /// Records the new holders of a pending entry's chunk.
     pub(crate) fn replace_claim(&mut self, claim: ChunkClaim) {
         for entry in &mut self.entries {
-            if let Change::StoredName(Needs(StoredName { chunk, .. })) = &mut entry.step.change
+            if let Change::StoredName(StoredName { chunk, .. }) = &mut entry.step.change
                 && chunk.upload_id == claim.upload_id
             {
                 *chunk = claim;

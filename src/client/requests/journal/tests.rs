@@ -102,7 +102,7 @@ fn batching_delay_applies_while_batch_is_in_flight() {
 #[test]
 fn grants_on_locally_changed_inodes_are_dropped() {
     let journal = journal(1);
-    let grant = |ino| Grant { ino, rights: Delegation::READ };
+    let grant = |ino| Grant { ino, delegation: Delegation::READ };
     let mut grants = [InodeId(100), DIRECTORY, InodeId(9)].map(grant).to_vec();
     journal.withhold_grants(&mut grants);
     assert_eq!(grants, [grant(InodeId(9))]);
@@ -149,7 +149,7 @@ fn own_pause_does_not_use_up_the_wait_for_a_chunk() {
     let chunk = ChunkClaim { hash: ChunkHash([1; 32]), length: 1, upload_id, receipts: Vec::new() };
     let name = Name::new("new").unwrap();
     let name = NewName { ino: InodeId(9), parent: DIRECTORY, name, from: None, content: None };
-    let change = Change::StoredName(Needs(StoredName { name, chunk }));
+    let change = Change::StoredName(StoredName { name, chunk });
     let mut journal = Journal::new();
     journal.push(NOW, JournalEntry { at: Timestamp::default(), change }, &[], None);
     assert!(journal.should_retry(NOW, Status::MissingReceipts));

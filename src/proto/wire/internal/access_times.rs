@@ -53,5 +53,5 @@ pub struct RenewedLease {
     pub epoch: Epoch,
     pub time: Timestamp,
     pub era: u64,
-    pub rights_max: u32,
+    pub delegations_max: u32,
 }

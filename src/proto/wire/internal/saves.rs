@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::{Level, Needs, Since};
+use crate::level::Level;
 use crate::types::{Address, ClusterId};
 
 /// First protocol level with automatic saves.
@@ -80,7 +80,7 @@ pub struct SavesState {
     /// The newest save has all changes up to this log index.
     pub saved: Option<u64>,
     /// The [`SaveNotes::warning`] of `base`.
-    pub base_warning: Since<27, Option<String>>,
+    pub base_warning: Option<String>,
 }
 
 impl SavesState {
@@ -110,7 +110,7 @@ pub enum Task {
     Save(SaveId),
     /// Saves the files under the name of this save, unless the directory has it intact. They are at
     /// least as recent, and the name cannot outrank a save that another saver is writing.
-    Copy(Needs<27, SaveId>),
+    Copy(SaveId),
 }
 
 /// What a node tells its child besides the order. Nodes below level 27 pass none of it.
@@ -154,7 +154,7 @@ pub enum TaskOutput {
     /// The task has succeeded, and this is now the newest save in the directory.
     Done(SaveId),
     /// Precedes `Done`, which makes older nodes forget a line that they do not know.
-    Notes(Needs<27, SaveNotes>),
+    Notes(SaveNotes),
 }
 
 /// The state of a saver.
@@ -173,9 +173,9 @@ pub struct SaverReport {
     /// Whether the running save takes so long that the next ones are overdue.
     pub is_overdue: bool,
     /// Describes `newest`.
-    pub notes: Since<27, SaveNotes>,
+    pub notes: SaveNotes,
     /// Whether the directory has yet to get a current save, or has lost it.
-    pub is_behind: Since<27, bool>,
+    pub is_behind: bool,
 }
 
 /// The part of a status report about automatic saves.
@@ -192,5 +192,5 @@ pub struct SavesReport {
     /// Another saver that cannot use its directory, and why.
     pub failed_standby: Option<(Address, String)>,
     /// A saver without a current and complete save, and a phrase about it that follows its address.
-    pub shortfall: Since<27, Option<(Address, String)>>,
+    pub shortfall: Option<(Address, String)>,
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::mount_risks::{MountOrigin, RiskReport};
-use crate::level::{Level, Since};
+use crate::level::Level;
 use crate::limits::{ACTIVITY_HOST_BYTES_MAX, BUSY_PATH_BYTES_MAX};
 use crate::posix::locks::{LockKind, LockMode, LockRange};
 use crate::types::InodeId;
@@ -16,7 +16,7 @@ pub struct ClientDescription {
     pub pid: u32,
     pub release: String,
     pub mount_point: Option<String>,
-    pub risk_report: Since<30, RiskReport>,
+    pub risk_report: RiskReport,
 }
 
 impl ClientDescription {
@@ -64,9 +64,9 @@ pub struct SessionReport {
     pub lock_count: u64,
     pub locks: Vec<HeldLock>,
     /// `None` if the list is for one inode.
-    pub removed: Since<27, Option<RemovedFiles>>,
+    pub removed: Option<RemovedFiles>,
     /// What an earlier leader has logged, if the client has not described itself to this one.
-    pub logged_origin: Since<30, Option<MountOrigin>>,
+    pub logged_origin: Option<MountOrigin>,
 }
 
 /// The removed files that a session has open.
@@ -138,8 +138,8 @@ mod tests {
             silent_ms: 0,
             origin: Some(origin),
             lock_count: 1,
-            removed: Since(Some(RemovedFiles::default())),
-            logged_origin: Since(None),
+            removed: Some(RemovedFiles::default()),
+            logged_origin: None,
             locks: vec![lock; LOCKS_PER_INODE_MAX.div_ceil(SESSIONS_MAX)],
         };
         let list = vec![session; SESSIONS_MAX];

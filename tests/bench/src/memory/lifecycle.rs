@@ -127,7 +127,7 @@ impl Run {
         let applied = self.client.status()?.applied;
         self.wait(|report| {
             let live = report.members.iter().filter(|node| node.member.state == MemberState::Live);
-            let caught_up = live.filter(|node| node.voter && node.tree.0.applied >= applied);
+            let caught_up = live.filter(|node| node.voter && node.metadata.applied >= applied);
             caught_up.count() == 3
         })?;
         println!("{name}: {:.0} s", started.elapsed().as_secs_f64());

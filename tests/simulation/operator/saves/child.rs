@@ -11,7 +11,6 @@ use dfs_cli::internal::saves::tasks::{Cluster, Newest, RestorePlan, SavePlan};
 use dfs_cli::internal::saves::{Ancestry, Manifest, Saved, UNRESTORED};
 use dfs_client::{Call, Reply};
 use dfs_proto::health;
-use dfs_proto::level::Needs;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::posix::xattr::{XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
@@ -130,7 +129,7 @@ impl Child {
             Task::Inspect => return Ok(newest),
             task if newest.fulfills(task) => return Ok(newest),
             Task::Restore => self.restore().await,
-            Task::Save(previous) | Task::Copy(Needs(previous)) => self.save(previous, newest).await,
+            Task::Save(previous) | Task::Copy(previous) => self.save(previous, newest).await,
         };
         _ = self.call(Call::EndSession).await;
         result
@@ -245,9 +244,9 @@ impl Child {
     }
 
     async fn take_snapshot(&self, started: u64, saved: &mut Saved) -> Result<InodeId, String> {
-        let ino = created(self.call(Call::Op(Op::BeginSave(Needs(())))).await?);
+        let ino = created(self.call(Call::Op(Op::BeginSave)).await?);
         self.call(Call::Open { ino }).await?;
-        let snapshots = created(self.call(Call::Op(Op::OpenSnapshots(Needs(ROOT)))).await?);
+        let snapshots = created(self.call(Call::Op(Op::OpenSnapshots(ROOT))).await?);
         for (other, _) in entries(self.call(list(snapshots)).await?) {
             if other[SNAPSHOT_PREFIX.len()..]
                 .parse()
@@ -265,7 +264,7 @@ impl Child {
         let hangs_early = (started / SECOND).is_multiple_of(2);
         until(|| !hangs_early || self.disk.borrow().condition != Condition::Hung).await;
         self.call(Call::Open { ino: root }).await?;
-        self.call(Call::Op(Op::Measure(Needs(root)))).await?;
+        self.call(Call::Op(Op::Measure(root))).await?;
         _ = self.call(remove_tree(snapshots, temporary)).await;
         Ok(root)
     }

@@ -6,7 +6,7 @@
 //! Other clients must observe nothing worse than delays.
 
 use bytes::Bytes;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkId, ProcessKind, SessionToken};
 use dfs_proto::random::Random;
 use dfs_proto::types::{ChunkHash, RequestNumber, UploadId};
@@ -221,9 +221,9 @@ impl ByzantineClient {
             // Replace the random `answered_below`. The leader refuses requests numbered below it,
             // so a large value would block all later requests.
             Request::Renew { answered_below, oldest_open_upload, .. }
-            | Request::RenewAfter(Needs(RenewAfter {
-                answered_below, oldest_open_upload, ..
-            })) => (*answered_below, *oldest_open_upload) = (RequestNumber(self.next), 0),
+            | Request::RenewAfter(RenewAfter { answered_below, oldest_open_upload, .. }) => {
+                (*answered_below, *oldest_open_upload) = (RequestNumber(self.next), 0)
+            }
             Request::Namespace { number, answered_below, oldest_open_upload, .. } => {
                 (*number, *answered_below) = (RequestNumber(self.next), RequestNumber(self.next));
                 *oldest_open_upload = 0;

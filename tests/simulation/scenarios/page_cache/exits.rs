@@ -7,7 +7,7 @@ use std::time::Duration;
 use dfs_client::internal::Environment;
 use dfs_client::{Call, Reply};
 use dfs_node::internal::{excludes_others, may_buffer};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{ByteRange, InodeId, ROOT};
 use dfs_proto::wire::namespace::{Op, Query, SyncStage, WriteAt};
@@ -150,7 +150,7 @@ impl Finished {
                 assert_eq!(self.holder(), None, "a sync has left stores behind");
             }
             2 => {
-                let measure = Op::Measure(Needs(ROOT));
+                let measure = Op::Measure(ROOT);
                 self.run.call_ok(self.library, Call::Op(measure));
                 assert_eq!(self.holder(), None, "an operation on the tree has left stores behind");
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dfs_client::Call;
 use dfs_node::internal::may_buffer;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
@@ -37,7 +37,7 @@ fn create_under_quota(run: &mut Run, mount: Pid, bytes: u64) -> Pid {
     let limits = Some(QuotaLimits { bytes: Some(bytes), files: None });
     let set = SetQuota { ino: top, limits, user: None };
     let admin = run.start_client(run.plan.clients);
-    run.call(admin, Call::Op(Op::SetQuota(Needs(set)))).expect("a quota");
+    run.call(admin, Call::Op(Op::SetQuota(set))).expect("a quota");
     run.create(mount, top, "array", NewKind::File);
     admin
 }
@@ -161,7 +161,7 @@ fn a_sync_and_an_operation_on_the_tree_wait_for_the_stores_at_the_limit() {
 
         let call = match seed % 2 {
             0 => Call::Query(Query::Sync(SyncStage::Begin)),
-            _ => Call::Op(Op::Measure(Needs(ROOT))),
+            _ => Call::Op(Op::Measure(ROOT)),
         };
         run.call_ok(admin, call);
 

@@ -114,7 +114,7 @@ impl Namespace {
     pub(super) fn add_repeated(&self, plan: &Plan, claims: &Claims, change: &mut ChargeChange) {
         let mut growths: BTreeMap<ChunkHash, i64> = BTreeMap::new();
         for (index, new) in &plan.slots {
-            if new.is_preallocated.0 && self.level() >= REWRITES_SINCE {
+            if new.is_preallocated && self.level() >= REWRITES_SINCE {
                 let old = self.store.slot(plan.ino, *index).unwrap_or_default();
                 let old = old.preallocated_chunk_bytes().map(|(hash, bytes)| (hash, -bytes));
                 for (hash, bytes) in old.chain(new.preallocated_chunk_bytes()) {

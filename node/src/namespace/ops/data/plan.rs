@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::compression::COMPRESSION_SINCE;
 use dfs_proto::internal::REWRITES_SINCE;
-use dfs_proto::level::Since;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, InodeId};
@@ -110,7 +109,7 @@ impl Plan {
 
     /// The chunks among `references` that preallocated slots refer to.
     fn preallocated_chunks(&self) -> BTreeSet<ChunkHash> {
-        let slots = self.slots.values().filter(|slot| slot.is_preallocated.0);
+        let slots = self.slots.values().filter(|slot| slot.is_preallocated);
         slots.flat_map(Slot::chunks).filter(|hash| self.references.contains_key(hash)).collect()
     }
 }
@@ -143,7 +142,7 @@ impl Namespace {
             let mut slot = stored.into_owned();
             slot.version = plan.file.layout;
             // The slot may have been preallocated before the cluster's level was raised.
-            slot.is_preallocated.0 |=
+            slot.is_preallocated |=
                 slot.reserved().extents > 0 && self.level() >= COMPRESSION_SINCE;
             slot
         })
@@ -153,7 +152,7 @@ impl Namespace {
     pub(super) fn plan_preallocated(&self, plan: &mut Plan, index: u64) {
         if self.level() >= COMPRESSION_SINCE {
             plan.change_slot(index, |slot, references| {
-                slot.is_preallocated = Since(true);
+                slot.is_preallocated = true;
                 slot.chunks().for_each(|hash| _ = references.entry(hash).or_default());
             });
         }
@@ -194,7 +193,7 @@ impl Namespace {
             plan.change_slot(index, |slot, references| match content {
                 // Zeros written into preallocated space leave it preallocated, so that a later
                 // write there cannot run out of space.
-                None if slot.is_preallocated.0 && self.level() >= REWRITES_SINCE => {
+                None if slot.is_preallocated && self.level() >= REWRITES_SINCE => {
                     slot.zero_keeping_space(start, end, references)
                 }
                 None => slot.zero(start, end, references),
@@ -275,7 +274,7 @@ impl Namespace {
         let replicas = self.replicas_of(plan.ino);
         for (index, mut slot) in plan.slots {
             let has_reserved = slot.reserved().extents > 0;
-            slot.replicas = Since(if has_reserved { replicas } else { Replicas::default() });
+            slot.replicas = if has_reserved { replicas } else { Replicas::default() };
             file.blocks += slot.blocks();
             self.store.put_slot(
                 plan.ino,

@@ -91,7 +91,7 @@ impl Namespace {
     /// Whether freeing the inode has begun, so that parts of it would read as zeros. This is
     /// replicated, because an evicted client may try to reopen the file under a later leader.
     pub(crate) fn is_partly_freed(&self, ino: InodeId) -> bool {
-        self.header.partly_freed.0.contains(&ino)
+        self.header.partly_freed.contains(&ino)
     }
 
     /// Frees unlinked inodes, doing a bounded amount of work. The leader has checked that no client
@@ -101,14 +101,14 @@ impl Namespace {
         for &ino in inos.iter().take(limits::COMMAND_VISITS_MAX) {
             let orphan = self.store.inode(ino).filter(|inode| inode.links == 0);
             let Some(is_directory) = orphan.map(|inode| inode.is_directory()) else { continue };
-            self.header.save_snapshots.0.retain(|(_, root)| *root != ino);
+            self.header.save_snapshots.retain(|(_, root)| *root != ino);
             if is_directory && !self.free_directory_in_quota(ino, &mut visits) {
                 break;
             }
             let (blocks, next) = self.free_slots(ino, 0, &mut visits, |_| true);
             if next.is_some() || !self.free_xattrs(ino, &mut visits) {
                 if self.level() >= LIBRARY_SESSIONS_SINCE {
-                    self.header.partly_freed.0.insert(ino);
+                    self.header.partly_freed.insert(ino);
                 }
                 self.store.update_inode(ino, |inode| {
                     if let Some(file) = inode.file_mut() {
@@ -118,8 +118,8 @@ impl Namespace {
                 break;
             }
             self.store.put(Key::Inode(ino), None);
-            self.header.partly_freed.0.remove(&ino);
-            self.header.staged.0.remove(&ino);
+            self.header.partly_freed.remove(&ino);
+            self.header.staged.remove(&ino);
             self.store.put_writer(ino, None);
             self.store.put_locks(ino, None);
             visits += 1;

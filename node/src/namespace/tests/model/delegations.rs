@@ -13,7 +13,7 @@ impl ModelTest {
         let exists = self.inodes.contains_key(&ino);
         match self.random.below(3) {
             0 => match self.op(Op::AcquireWrite { ino: InodeId(ino) }) {
-                Ok(OpReply::WriteRight { granted, .. }) => {
+                Ok(OpReply::WriteDelegation { granted, .. }) => {
                     assert!(granted && exists);
                     self.delegations.insert(ino);
                 }
@@ -34,7 +34,7 @@ impl ModelTest {
                     chunks: Vec::new(),
                     kill_privileges: false,
                     written_at: Some(Timestamp { seconds: 3, nanos: 0 }),
-                    returns_right: true,
+                    returns_delegation: true,
                 };
                 let expected = match (exists, is_delegated) {
                     (false, _) => Err(Status::Stale),

@@ -166,7 +166,7 @@ impl ModelTest {
         let Ok(file) = self.world.namespace.file(InodeId(ino)) else { return BTreeSet::new() };
         let slots = self.world.namespace.store.slots_from(InodeId(ino), 0);
         let preallocated = slots.filter(|(index, slot)| {
-            slot.is_preallocated.0 && !file.is_slot_truncated(*index, slot.created_layout)
+            slot.is_preallocated && !file.is_slot_truncated(*index, slot.created_layout)
         });
         preallocated.map(|(index, _)| index).collect()
     }

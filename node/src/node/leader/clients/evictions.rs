@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity::chunk_charge;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
@@ -165,7 +164,7 @@ impl Evictions {
 /// A low estimate of the space that the operation takes.
 fn needed_bytes(namespace: &Namespace, op: &Op) -> u64 {
     match op {
-        Op::Write { ino, chunks, .. } | Op::WriteIf(Needs(WriteIf { ino, chunks, .. })) => charge(
+        Op::Write { ino, chunks, .. } | Op::WriteIf(WriteIf { ino, chunks, .. }) => charge(
             namespace,
             *ino,
             chunks.iter().map(|chunk| u64::from(chunk.length)).max().unwrap_or(0),

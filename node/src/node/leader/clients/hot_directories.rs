@@ -1,6 +1,5 @@
 //! Finds the directories with the most lookups, listings and changes.
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::wire::activity::DirectoryActivity;
@@ -20,7 +19,7 @@ pub struct HotDirectories(HotInodes);
 impl HotDirectories {
     pub fn on_op(&mut self, now: Time, op: &Op) {
         op.footprint().directories().for_each(|ino| self.0.count(now, ino));
-        if let Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) = op {
+        if let Op::Batch(batch) | Op::XattrBatch { batch, .. } = op {
             let directories = batch.steps.iter().map(|step| &step.change);
             directories.flat_map(Change::directories).for_each(|ino| self.0.count(now, ino));
         }
@@ -28,7 +27,7 @@ impl HotDirectories {
 
     pub fn on_query(&mut self, now: Time, query: &Query) {
         if let Query::Lookup { parent: ino, .. }
-        | Query::LookupFile(Needs((ino, _)))
+        | Query::LookupFile { parent: ino, .. }
         | Query::ReadDirectory { ino, .. } = query
         {
             self.0.count(now, *ino);

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::wire::namespace::{Op, WriteIf};
@@ -29,9 +28,7 @@ impl Refusals {
         let Command::Request { op, .. } = command else { return };
         let is_ordinary_write = match op {
             // Clients send refused inline data again, in a chunk.
-            Op::Write { chunks, .. } | Op::WriteIf(Needs(WriteIf { chunks, .. })) => {
-                !chunks.is_empty()
-            }
+            Op::Write { chunks, .. } | Op::WriteIf(WriteIf { chunks, .. }) => !chunks.is_empty(),
             // A large allocation, like a fork, can fail in a cluster with plenty of space.
             Op::Allocate { range, .. } => range.length <= limits::SLOT_BYTES,
             _ => matches!(op, Op::Create { .. } | Op::Link { .. } | Op::StageFile(_)),

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dfs_proto::level::{Level, Needs, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
@@ -59,7 +59,7 @@ impl Roster {
     ) -> Result<(), Status> {
         let origin = self.origins.get_mut(&session).ok_or(Status::Conflict)?;
 
-        let revision = |it: &ClientDescription| it.risk_report.0.revision;
+        let revision = |it: &ClientDescription| it.risk_report.revision;
         if origin.description.as_ref().map(revision) <= Some(revision(&description)) {
             origin.description = Some(description);
         }
@@ -72,7 +72,7 @@ impl Roster {
     pub fn log_description(&self, io: &Io, metadata: &mut MetadataStore, session: SessionId) {
         let Some(origin) = self.origins.get(&session) else { return };
         let Some(description) = &origin.description else { return };
-        let (namespace, report) = (&metadata.namespace, description.risk_report.0);
+        let (namespace, report) = (&metadata.namespace, description.risk_report);
         let address = machine_address(&origin.address, io.map.member(io.id).map(|it| &it.address));
         let may_block_others = namespace.session(session).is_some_and(|record| record.is_caching)
             || namespace.lock_count(session) > 0;
@@ -84,7 +84,7 @@ impl Roster {
             let host_name = description.host_name.clone();
             let process = MountProcess { host_name, pid: description.pid };
             let origin = MountOrigin { process, address: address.into() };
-            let command = Command::DescribeMount(Needs((session, origin, report)));
+            let command = Command::DescribeMount { session, origin, report };
             metadata.propose_task(io, LeaderTask::DescribeMount(session), command);
         }
     }
@@ -124,7 +124,7 @@ impl Roster {
             let removed =
                 removed.as_ref().map(|all| all.get(&session).copied().unwrap_or_default());
             let report = self.report(io, namespace, leases, session)?;
-            Some(SessionReport { locks, removed: Since(removed), ..report })
+            Some(SessionReport { locks, removed, ..report })
         });
         reports.collect()
     }
@@ -162,8 +162,8 @@ impl Roster {
             origin: origin.cloned(),
             lock_count: namespace.lock_count(session),
             locks: Vec::new(),
-            removed: Since(None),
-            logged_origin: Since(logged_origin.cloned()),
+            removed: None,
+            logged_origin: logged_origin.cloned(),
         })
     }
 }

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
@@ -102,7 +101,7 @@ pub fn report_suspension(
     if io.level_of(link) >= SUSPENSION_SINCE
         && suspension.revoked.len() <= limits::SESSION_WRITERS_MAX
     {
-        return Ok(Response::Suspended(Needs(suspension)));
+        return Ok(Response::Suspended(suspension));
     }
     let command = metadata.namespace.abort_command(session);
     metadata.propose_task(io, LeaderTask::Evict(session), command);

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use dfs_proto::cluster::capacity::capacity;
 use dfs_proto::cluster::map::{MemberState, RETIREMENT_SINCE};
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
@@ -44,7 +43,7 @@ impl Absences {
         // A signalled leader may be waiting for this member, or it would shut the cluster down.
         let may_retire = namespace.level() >= RETIREMENT_SINCE && !io.is_signalled;
         if let Some(node) = retirable.filter(|_| may_retire) {
-            metadata.propose_task(io, LeaderTask::Retire, Command::Retire(Needs(node)));
+            metadata.propose_task(io, LeaderTask::Retire, Command::Retire(node));
         }
     }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::countdown::Countdown;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -230,7 +229,7 @@ impl Departures {
         for member in signalled {
             let drains = turn.as_ref().map_or(has_successors, |turn| turn.contains(&member.id));
             if drains != (member.state == MemberState::Leaving) {
-                let pause = Command::PauseDrain(Needs(member.id));
+                let pause = Command::PauseDrain(member.id);
                 self.propose(io, metadata, if drains { drain(member) } else { pause });
             }
         }
@@ -296,7 +295,7 @@ impl Departures {
             return;
         }
         tracing::info!(?step, "shutting the cluster down");
-        if !is_logged || self.propose(io, metadata, Command::Shutdown(Needs(shutdown))) {
+        if !is_logged || self.propose(io, metadata, Command::Shutdown(shutdown)) {
             self.shutdown = Some(shutdown);
         }
     }

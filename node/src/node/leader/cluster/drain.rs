@@ -2,7 +2,6 @@
 
 use dfs_proto::cluster::capacity::{capacity, namespace_charge};
 use dfs_proto::cluster::map::{Member, MemberState, RETIREMENT_SINCE};
-use dfs_proto::level::Needs;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
 
@@ -34,7 +33,7 @@ pub(crate) fn on_drain(
         if repair.may_need(&metadata.namespace, node) {
             return metadata.fail(io, reply_to, Status::Degraded);
         }
-        metadata.propose_for(io, reply_to, Command::Retire(Needs(node)));
+        metadata.propose_for(io, reply_to, Command::Retire(node));
         return;
     }
     if member.state == MemberState::Leaving {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::MemberState;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{NodeId, SessionId};
@@ -176,7 +176,7 @@ fn needs_dead_members(namespace: &Namespace, storage: &Storage) -> bool {
 
 fn propose(io: &Io, metadata: &mut MetadataStore, level: Level) {
     if level > metadata.namespace.level() {
-        let command = Command::Raise(Needs(Raise { level, epoch: metadata.namespace.map().epoch }));
+        let command = Command::Raise(Raise { level, epoch: metadata.namespace.map().epoch });
         metadata.propose_task(io, LeaderTask::RaiseLevel, command);
     }
 }

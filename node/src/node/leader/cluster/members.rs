@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{DATA_NODES_SINCE, Member, MemberState, NAMESPACE_BYTES_MIN};
-use dfs_proto::level::{Level, Since};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ChunkHash, Epoch, NodeId, Term};
@@ -349,9 +349,9 @@ impl Members {
             let sent = io.now;
             let low_on_space = low_on_space.clone();
             let wrong = self.diverged.get(&node).copied().unwrap_or_default();
-            let tree = Since(MetadataDirective { skipped: metadata.checkpoints.skipped, wrong });
-            let standing = Since(self.membership_info(io, metadata, storage, node));
-            let request = Request::Ping { term, epoch, sent, low_on_space, tree, standing };
+            let directive = MetadataDirective { skipped: metadata.checkpoints.skipped, wrong };
+            let membership = self.membership_info(io, metadata, storage, node);
+            let request = Request::Ping { term, epoch, sent, low_on_space, directive, membership };
             io.request(node, request, Purpose::Ping(node), PING_TIMEOUT);
         }
         // Declare members dead only while in contact with a quorum. A partitioned leader sees all
@@ -377,16 +377,16 @@ impl Members {
         // Recent proof suffices. After a failed leadership transfer, there is no lease to extend it
         // to the present.
         let recently = io.now - limits::HEARTBEAT_INTERVAL * 3 / 2;
-        let keeps = match &metadata.group {
+        let role = match &metadata.group {
             // Assign no role without proof of leadership. A leader that is deposed, or has
             // unapplied entries, may have a stale Raft configuration.
             Some(group) if !group.can_read(io.now, recently) => NodeRole::Undecided,
-            Some(group) if group.configuration().contains(node) => NodeRole::Tree,
-            Some(_) if self.data_nodes.contains(&node) => NodeRole::Nothing,
+            Some(group) if group.configuration().contains(node) => NodeRole::Metadata,
+            Some(_) if self.data_nodes.contains(&node) => NodeRole::Data,
             _ => NodeRole::Undecided,
         };
         MembershipInfo {
-            keeps,
+            role,
             index: metadata.namespace.applied(),
             copies: metadata.namespace.chunks_on(node),
             only_there: storage.repair.only_on(node),
@@ -568,7 +568,7 @@ impl Members {
         // it. If that node dies, the others can safely start over.
         let wanted = TargetSize {
             voters: if io.map.is_forming() { 1 } else { io.map.voters_max() },
-            metadata_nodes: if allows_data_nodes { io.config.trees } else { usize::MAX },
+            metadata_nodes: if allows_data_nodes { io.config.metadata_nodes } else { usize::MAX },
             may_change_id: storage.repair.is_complete() && io.map.replicas_needed() > 1,
         };
         let (voters, learners) = plan_configuration(io.id, &current, &members, wanted);

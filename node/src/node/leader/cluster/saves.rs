@@ -12,7 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
-use dfs_proto::level::{Needs, Since};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId};
@@ -71,7 +70,7 @@ fn missed_save<'a>(
     report: &'a SaverReport,
 ) -> Option<&'a SaveId> {
     let foreign = report.newest.as_ref().filter(|save| !namespace.has_written(save));
-    foreign.filter(|save| state.has_missed(save, &report.notes.0))
+    foreign.filter(|save| state.has_missed(save, &report.notes))
 }
 
 fn wants_copies(namespace: &Namespace) -> bool {
@@ -116,7 +115,7 @@ impl Saves {
                 }
                 Task::Save(state.newest.clone())
             }
-            _ if wants_copies(namespace) => Task::Copy(Needs(state.newest.clone())),
+            _ if wants_copies(namespace) => Task::Copy(state.newest.clone()),
             _ => Task::Inspect,
         };
         let (version, index) = (state.version, namespace.applied());
@@ -172,7 +171,7 @@ impl Saves {
                 // Any higher level could lock out a listed node. The restore's session is the
                 // cluster's first, and so raises it to what all members support.
                 let raise = Raise { level: SAVES_SINCE, epoch: map.epoch };
-                metadata.propose_task(io, LeaderTask::RaiseLevel, Command::Raise(Needs(raise)));
+                metadata.propose_task(io, LeaderTask::RaiseLevel, Command::Raise(raise));
             }
             return;
         }
@@ -190,7 +189,7 @@ impl Saves {
         }
         if next != *state {
             next.version += 1;
-            metadata.propose_task(io, LeaderTask::SetSaves, Command::SetSaves(Needs(next)));
+            metadata.propose_task(io, LeaderTask::SetSaves, Command::SetSaves(next));
         }
     }
 
@@ -225,13 +224,13 @@ impl Saves {
         // A restore by hand begins a new series, whose first save is due.
         let is_automatic = ![ClusterId(0), namespace.map().cluster].contains(&save.series);
         // After a copy, the next cluster could restore the original, which may have older files.
-        let is_repeatable = report.is_listed && !report.notes.0.is_copy;
+        let is_repeatable = report.is_listed && !report.notes.is_copy;
         if next.is_closed && is_automatic && is_repeatable {
             next.saved = Some(namespace.applied());
         }
         (next.base, next.is_closed) = (Some(save.name.clone()), false);
         if namespace.level() >= COPIES_SINCE {
-            next.base_warning = Since(report.notes.0.warning.clone());
+            next.base_warning = report.notes.warning.clone();
         }
         if save.name >= next.newest.name {
             next.newest = save.clone();
@@ -249,7 +248,7 @@ impl Saves {
             };
             let found = report.newest.as_ref().filter(|_| report.error.is_none());
             // A copy may have later changes than its original, and only one of them was restored.
-            if report.notes.0.is_copy && found.is_some_and(|save| !namespace.has_written(save)) {
+            if report.notes.is_copy && found.is_some_and(|save| !namespace.has_written(save)) {
                 wanted = wanted.max(1);
             }
             match (&order.task, found) {
@@ -263,7 +262,7 @@ impl Saves {
                     }
                 }
                 (Task::Inspect, _) if order.version == next.version => {
-                    let is_lost = report.notes.0.is_damaged
+                    let is_lost = report.notes.is_damaged
                         || found.is_none_or(|save| save.name < namespace.saves().newest.name);
                     next.saved.take_if(|_| is_lost && next.savers.contains(address));
                 }
@@ -287,12 +286,12 @@ impl Saves {
             let failed = report.filter(|it| it.error.is_some() && it.progress.is_none())?;
             let wanted = failed.newest.as_ref().filter(|save| !save.name.is_empty())?;
             standbys.find(|(_, standby, save)| {
-                let is_shared = !standby.notes.0.is_copy && !failed.notes.0.is_copy;
+                let is_shared = !standby.notes.is_copy && !failed.notes.is_copy;
                 state.is_closed && standby.is_listed && save.name == wanted.name && !is_shared
             })
         } else if is_away || report.is_some_and(is_failing) {
             standbys.find(|(_, standby, save)| {
-                let is_original = namespace.has_written(save) && !standby.notes.0.is_copy;
+                let is_original = namespace.has_written(save) && !standby.notes.is_copy;
                 standby.is_listed || is_original && save.name >= state.newest.name
             })
         } else {
@@ -318,7 +317,7 @@ impl Saves {
             (all @ [_, _, ..], None) => {
                 let is_known = |address| inspected().any(|(known, ..)| known == address);
                 let newest = inspected().max_by_key(|(_, report, save)| {
-                    let notes = &report.notes.0;
+                    let notes = &report.notes;
                     // If none has a save, one that has lost its saves keeps the cluster closed.
                     let is_preferred = notes.is_damaged == save.name.is_empty();
                     (
@@ -418,9 +417,9 @@ impl Saves {
             failed_standby: self.savers(map).find_map(|(address, report)| {
                 Some((address.clone(), report.error.clone().filter(|_| address != saver)?))
             }),
-            shortfall: Since(self.savers(map).find_map(|(address, report)| {
+            shortfall: self.savers(map).find_map(|(address, report)| {
                 Some((address.clone(), self.shortfall(namespace, address, report)?))
-            })),
+            }),
         })
     }
 
@@ -444,7 +443,7 @@ impl Saves {
         } else if let Some(save) = missed_save(namespace, state, report) {
             Some(format!("reports that {}", save.describe_as_missed(directory)))
         } else if let Some((save, warning)) =
-            report.newest.as_ref().zip(report.notes.0.warning.as_ref())
+            report.newest.as_ref().zip(report.notes.warning.as_ref())
         {
             Some(format!("reports that save {} {warning}", save.name))
         } else {
@@ -452,7 +451,7 @@ impl Saves {
             // A standby learns that it is behind only from its next order.
             let name = report.newest.as_ref().map(|save| &save.name).filter(|it| !it.is_empty());
             let lacks_base = wants_copies(namespace) && name < state.base.as_ref();
-            (report.is_behind.0 || is_pending || lacks_base)
+            (report.is_behind || is_pending || lacks_base)
                 .then(|| format!("has no current save in {directory} yet, and is writing one"))
         }
     }

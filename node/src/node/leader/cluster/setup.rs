@@ -46,7 +46,7 @@ pub(super) fn share_of(member: &Member, level: Level) -> u64 {
 /// Inline data may take an eighth of a node at every level. Beyond that, clients write chunks.
 fn choose_limits(map: &ClusterMap) -> SpaceLimits {
     SpaceLimits {
-        namespace_bytes_max: limit_from(map, |member| share_of(member, map.level.0)),
+        namespace_bytes_max: limit_from(map, |member| share_of(member, map.level)),
         inline_bytes_max: limit_from(map, Member::namespace_share) / 2,
     }
 }
@@ -114,7 +114,7 @@ mod tests {
             2 << 30,
             "the limit must fit the two small voters, which are a majority"
         );
-        map.level.0 = ALL_PACKED_SINCE;
+        map.level = ALL_PACKED_SINCE;
         let raised = SpaceLimits { namespace_bytes_max: 4 << 30, inline_bytes_max: 1 << 30 };
         assert_eq!(choose_limits(&map), raised);
     }

@@ -19,7 +19,6 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::internal::decrement;
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, Name, RequestNumber, SessionId};
@@ -161,7 +160,7 @@ impl AdmissionQueue {
         let is_any_left = wanted.iter().any(|ino| *ino != InodeId(0));
         if let Some(PendingOp { command: Some(Command::Request { op, .. }), .. }) =
             self.ops.get_mut(&id)
-            && let Op::AcquireWrites(Needs(inos)) = op
+            && let Op::AcquireWrites(inos) = op
         {
             *inos = wanted;
         }
@@ -420,7 +419,7 @@ impl AdmissionQueue {
     pub fn admits_read(&self, session: SessionId, query: &Query) -> bool {
         let session_count = self.reads_by_session.get(&session).copied().unwrap_or_default();
         let bytes = |name: &Name| size_of::<Name>() + name.as_bytes().len();
-        let is_long = matches!(query, Query::Resolve { path } | Query::Find(Needs(path))
+        let is_long = matches!(query, Query::Resolve { path } | Query::Find(path)
             if path.iter().map(bytes).sum::<usize>() > SHORT_PATH_BYTES_MAX);
         let has_space = !is_long || self.blocked_reads.len() < LONG_PATHS_MAX;
         has_space && is_within_share(self.blocked_reads.len(), session_count)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
 use dfs_proto::internal::SharingBug;
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
@@ -239,7 +239,7 @@ impl Caching {
 
     fn searchers(&self, ino: InodeId) -> impl Iterator<Item = SessionId> {
         let holders = self.delegations.sessions_with(ino);
-        holders.filter(|(_, held)| held.rights.contains(SEARCH_DELEGATION)).map(|(id, _)| id)
+        holders.filter(|(_, held)| held.delegation.contains(SEARCH_DELEGATION)).map(|(id, _)| id)
     }
 
     /// Called when `session` asks for a write delegation. Recalls the search delegations of the
@@ -269,7 +269,7 @@ impl Caching {
     /// Whether a session has yet to acknowledge a recall of the inode, and to report its open.
     pub fn is_being_recalled(&self, ino: InodeId) -> bool {
         let mut holders = self.delegations.sessions_with(ino);
-        holders.any(|(session, held)| self.queue.recalls.is_recalled(session, ino, held.rights))
+        holders.any(|(session, held)| self.queue.recalls.is_recalled(session, ino, held.delegation))
     }
 
     /// Called before `children` are unlinked from a removed directory. Recalls a batch of the
@@ -518,7 +518,7 @@ impl Caching {
         let Some(recall) = self.queue.finish_recall(number) else { return };
         let has_reader = recall.waiters.iter().any(|waiter| matches!(waiter, Waiter::Read(_)));
         for item in &recall.items {
-            let (ino, rights) = match item {
+            let (ino, delegation) = match item {
                 Recall::Inode { ino, keep } => {
                     let is_for_reader = has_reader && !keep.contains(Delegation::WRITE);
                     if !keep.contains(Delegation::READ) {
@@ -536,7 +536,7 @@ impl Caching {
                 }
                 Recall::Name { directory, .. } => (*directory, Delegation::READ),
             };
-            self.delegations.remove(session, ino, rights);
+            self.delegations.remove(session, ino, delegation);
         }
     }
 
@@ -577,9 +577,11 @@ impl Caching {
     pub fn on_delegations_returned(
         &mut self,
         session: SessionId,
-        rights: &[(InodeId, Delegation)],
+        delegations: &[(InodeId, Delegation)],
     ) {
-        rights.iter().for_each(|&(ino, rights)| self.delegations.remove(session, ino, rights));
+        delegations
+            .iter()
+            .for_each(|&(ino, delegation)| self.delegations.remove(session, ino, delegation));
     }
 }
 
@@ -600,7 +602,7 @@ pub fn revoke(
     }
     let is_caching = namespace.session(session).is_some_and(|record| record.is_caching);
     if is_caching && namespace.level() >= SUSPENSION_SINCE {
-        let command = Command::Revoke(Needs((session, inos)));
+        let command = Command::Revoke { session, inos };
         metadata.propose_task(io, LeaderTask::Revoke(session, ino), command);
     } else {
         metadata.propose_task(io, LeaderTask::Evict(session), Command::EndSession { session });
@@ -662,45 +664,45 @@ impl Caching {
     /// Tries to grant a read delegation. Grants nothing if the inode is about to change or be
     /// freed, is a [contended](super::contention) file, is write-delegated to another session, or
     /// is being recalled from this session. A [busy](super::busy_directories) directory gets
-    /// fewer rights. Contention does not affect the holder of the write delegation.
+    /// fewer delegations. Contention does not affect the holder of the write delegation.
     fn grant(
         &mut self,
         namespace: &Namespace,
         session: SessionId,
         ino: InodeId,
-        mut rights: Delegation,
+        mut delegation: Delegation,
     ) -> Option<Grant> {
         let recalls = &self.queue.recalls;
         let accepts_grants = !self.queue.is_changing(ino)
-            && !recalls.is_recalled(session, ino, rights)
+            && !recalls.is_recalled(session, ino, delegation)
             && !namespace.is_claimed_by_other(session, ino)
             && match namespace.writer(ino) {
                 Some(writer) => writer == session,
                 None if self.reaping.denies_delegation(namespace, ino) => false,
                 None if self.busy.is_busy(ino) => {
-                    rights = self.rights_in_busy_directory(session, ino, rights);
+                    delegation = self.delegation_in_busy_directory(session, ino, delegation);
                     true
                 }
                 None => !recalls.contention.is_contended(ino) || namespace.is_directory(ino),
             };
-        (accepts_grants && self.delegations.grant(session, ino, rights))
-            .then_some(Grant { ino, rights })
+        (accepts_grants && self.delegations.grant(session, ino, delegation))
+            .then_some(Grant { ino, delegation })
     }
 
     /// A session may begin to cache a busy directory's entries if it is a reader and lists them, or
     /// after many lookups. One is not enough, because Linux makes one before each change.
-    fn rights_in_busy_directory(
+    fn delegation_in_busy_directory(
         &self,
         session: SessionId,
         ino: InodeId,
-        rights: Delegation,
+        delegation: Delegation,
     ) -> Delegation {
-        let is_listing = rights.contains(Delegation::NAMES.with(Delegation::READ));
+        let is_listing = delegation.contains(Delegation::NAMES.with(Delegation::READ));
         let has_names = self.delegations.held(session, ino).contains(Delegation::NAMES);
         let is_reader = is_listing && !self.busy.is_writer(session, ino);
         match has_names || is_reader || self.busy.is_mostly_read(ino) {
-            true => rights.without(Delegation::FILES),
-            false => rights.without(Delegation::FILES.with(Delegation::NAMES)),
+            true => delegation.without(Delegation::FILES),
+            false => delegation.without(Delegation::FILES.with(Delegation::NAMES)),
         }
     }
 
@@ -715,7 +717,7 @@ impl Caching {
         namespace: &Namespace,
         session: SessionId,
         ino: InodeId,
-        rights: Delegation,
+        delegation: Delegation,
     ) -> Option<Grant> {
         // The permissions of `.snap` follow those of another inode.
         let may_search = self.busy.is_busy(ino)
@@ -726,12 +728,12 @@ impl Caching {
             && !self.queue.recalls.is_recalled(session, ino, SEARCH_DELEGATION)
             && !self.reaping.denies_delegation(namespace, ino);
         if !may_search || !self.delegations.grant(session, ino, SEARCH_DELEGATION) {
-            return self.grant(namespace, session, ino, rights);
+            return self.grant(namespace, session, ino, delegation);
         }
 
-        let exact = self.grant(namespace, session, ino, rights);
-        let rights = exact.map_or(Delegation::NONE, |grant| grant.rights);
-        Some(Grant { ino, rights: rights.with(SEARCH_DELEGATION) })
+        let exact = self.grant(namespace, session, ino, delegation);
+        let delegation = exact.map_or(Delegation::NONE, |grant| grant.delegation);
+        Some(Grant { ino, delegation: delegation.with(SEARCH_DELEGATION) })
     }
 
     /// Answers `Query::Files`. A session with a pending recall gets nothing, because its
@@ -766,7 +768,7 @@ impl Caching {
         let page =
             self.covered_files.page(io.now, namespace, attributes, after, bytes_max, is_cacheable);
         self.covered_files.on_page_sent(session, directory, &page);
-        Some((QueryReply::Files(Needs(page)), vec![grant]))
+        Some((QueryReply::Files(page), vec![grant]))
     }
 
     /// Returns the delegations to grant with a query's reply. In a listing, also marks which
@@ -793,14 +795,14 @@ impl Caching {
         let mut candidates = Vec::new();
         match (query, answer) {
             (
-                Query::Lookup { parent, .. } | Query::LookupFile(Needs((parent, _))),
-                QueryReply::Attributes(attributes) | QueryReply::File(Needs((attributes, _))),
+                Query::Lookup { parent, .. } | Query::LookupFile { parent, .. },
+                QueryReply::Attributes(attributes) | QueryReply::File { attributes, .. },
             ) => {
                 candidates
                     .extend([(*parent, Delegation::NAMES), (attributes.ino, Delegation::READ)]);
             }
             (
-                Query::Lookup { parent, .. } | Query::LookupFile(Needs((parent, _))),
+                Query::Lookup { parent, .. } | Query::LookupFile { parent, .. },
                 QueryReply::Absent,
             ) => candidates.push((*parent, Delegation::NAMES)),
             (Query::ReadDirectory { ino, .. }, QueryReply::Directory { entries, .. }) => {
@@ -819,15 +821,15 @@ impl Caching {
             }
             _ => {}
         }
-        let grant = |(ino, rights): (InodeId, Delegation)| {
+        let grant = |(ino, delegation): (InodeId, Delegation)| {
             self.busy.on_query(session, ino);
             if self.queue.recalls.contention.is_contended(ino) && !namespace.is_directory(ino) {
                 let is_changing = self.queue.is_changing(ino);
                 self.queue.recalls.contention.on_query(session, ino, is_changing);
             }
-            match rights.contains(Delegation::READ) {
-                true => self.grant_with_attributes(io, namespace, session, ino, rights),
-                false => self.grant(namespace, session, ino, rights),
+            match delegation.contains(Delegation::READ) {
+                true => self.grant_with_attributes(io, namespace, session, ino, delegation),
+                false => self.grant(namespace, session, ino, delegation),
             }
         };
         let mut grants: Vec<Grant> = candidates.into_iter().filter_map(grant).collect();
@@ -840,12 +842,12 @@ impl Caching {
     /// Grants the delegation on an open file's data, if a pending recall has offered it. The
     /// session must still hold a delegation, so that no change to the data can have been admitted.
     fn grant_data(&mut self, session: SessionId, ino: InodeId) -> Option<Grant> {
-        let (recalls, rights) = (&self.queue.recalls, DATA_DELEGATION);
-        (recalls.contains(session, &Recall::Inode { ino, keep: rights })
-            && !recalls.is_recalled(session, ino, rights)
-            && self.delegations.held(session, ino).intersects(Delegation::READ.with(rights))
-            && self.delegations.grant(session, ino, rights))
-        .then_some(Grant { ino, rights })
+        let (recalls, delegation) = (&self.queue.recalls, DATA_DELEGATION);
+        (recalls.contains(session, &Recall::Inode { ino, keep: delegation })
+            && !recalls.is_recalled(session, ino, delegation)
+            && self.delegations.held(session, ino).intersects(Delegation::READ.with(delegation))
+            && self.delegations.grant(session, ino, delegation))
+        .then_some(Grant { ino, delegation })
     }
 
     /// Returns the delegations to grant with the reply to an operation that was just applied for
@@ -863,7 +865,7 @@ impl Caching {
             return Vec::new();
         }
         let mut grants = Vec::new();
-        if let Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) = op {
+        if let Op::Batch(batch) | Op::XattrBatch { batch, .. } = op {
             for step in &batch.steps {
                 if let Change::Create { ino, kind, .. } = &step.change
                     && namespace.exists(*ino)
@@ -885,16 +887,16 @@ impl Caching {
             grants.extend(self.grant_with_attributes(io, namespace, session, directory, held));
         }
         let replied_ino = match replied {
-            OpReply::WriteRight { granted: false, .. } => None,
+            OpReply::WriteDelegation { granted: false, .. } => None,
             _ => replied.attributes().map(|attributes| attributes.ino),
         };
-        let rights = match (op, replied) {
+        let delegation = match (op, replied) {
             (Op::Create { kind, .. }, OpReply::Entry { created: true, .. }) => {
                 creator_delegations(kind)
             }
             _ => Delegation::READ,
         };
-        let grant = |ino| self.grant_with_attributes(io, namespace, session, ino, rights);
+        let grant = |ino| self.grant_with_attributes(io, namespace, session, ino, delegation);
         grants.extend(replied_ino.and_then(grant));
         grants
     }

@@ -144,7 +144,7 @@ impl CoveredFiles {
                 let file =
                     (other, Recall::Inode { ino, keep: retained.without(Delegation::NAMES) });
                 if other == by
-                    || !held.rights.contains(Delegation::FILES)
+                    || !held.delegation.contains(Delegation::FILES)
                     || self.recalled.contains(&(other, directory, ino))
                     || ino != directory && invalidated.contains(&file)
                 {

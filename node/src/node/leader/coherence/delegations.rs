@@ -34,7 +34,7 @@ use crate::node::leader::reads::ITERATION_COST_MAX;
 /// One session's delegations on one inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Held {
-    pub rights: Delegation,
+    pub delegation: Delegation,
     /// Number of single-entry recalls since the session last asked for an entry or the attributes.
     /// After `NAME_RECALLS_MAX`, the whole directory is recalled.
     pub name_recalls: u8,
@@ -123,7 +123,7 @@ impl DelegationTable {
     pub fn reclaim(
         &mut self,
         session: SessionId,
-        rights: &[(InodeId, Delegation)],
+        delegations: &[(InodeId, Delegation)],
         last: bool,
     ) -> Result<(), Status> {
         if last {
@@ -132,8 +132,10 @@ impl DelegationTable {
         if self.generation(session) > 0 {
             return Ok(());
         }
-        for &(ino, rights) in rights {
-            if !rights.without(Delegation::WRITE).is_empty() && !self.add(session, ino, rights) {
+        for &(ino, delegation) in delegations {
+            if !delegation.without(Delegation::WRITE).is_empty()
+                && !self.add(session, ino, delegation)
+            {
                 return Err(Status::Busy);
             }
         }
@@ -145,29 +147,29 @@ impl DelegationTable {
 
     /// Adds to the session's delegations. Returns false if the session has not reclaimed yet or a
     /// limit is reached.
-    pub fn grant(&mut self, session: SessionId, ino: InodeId, rights: Delegation) -> bool {
-        self.generation(session) > 0 && self.add(session, ino, rights)
+    pub fn grant(&mut self, session: SessionId, ino: InodeId, delegation: Delegation) -> bool {
+        self.generation(session) > 0 && self.add(session, ino, delegation)
     }
 
-    fn add(&mut self, session: SessionId, ino: InodeId, rights: Delegation) -> bool {
-        let rights = rights.without(Delegation::WRITE);
+    fn add(&mut self, session: SessionId, ino: InodeId, delegation: Delegation) -> bool {
+        let delegation = delegation.without(Delegation::WRITE);
         let session_max = self.session_max();
         let state = self.sessions.entry(session).or_default();
         let is_full = state.inos.len() >= session_max || self.held.len() >= self.max;
         let is_refused = is_full && !state.inos.contains(&ino);
-        if rights.is_empty() || is_refused || self.discarded.contains_key(&session) {
+        if delegation.is_empty() || is_refused || self.discarded.contains_key(&session) {
             return false;
         }
         let held = self.held.entry((ino, session)).or_insert_with(|| {
             state.inos.insert(ino);
             Held::default()
         });
-        held.rights = held.rights.with(rights);
+        held.delegation = held.delegation.with(delegation);
         // A path lookup through cached entries asks only for the attributes.
-        if rights.intersects(Delegation::NAMES.with(Delegation::READ)) {
+        if delegation.intersects(Delegation::NAMES.with(Delegation::READ)) {
             held.name_recalls = 0;
         }
-        if rights.contains(Delegation::FILES) {
+        if delegation.contains(Delegation::FILES) {
             held.covered_changes = 0;
             self.covering.insert(session);
         }
@@ -178,7 +180,7 @@ impl DelegationTable {
     pub fn held(&self, session: SessionId, ino: InodeId) -> Delegation {
         let held = self.held.get(&(ino, session));
         held.filter(|_| !self.discarded.contains_key(&session))
-            .map_or(Delegation::NONE, |held| held.rights)
+            .map_or(Delegation::NONE, |held| held.delegation)
     }
 
     /// All sessions with a delegation on the inode.
@@ -216,8 +218,9 @@ impl DelegationTable {
             return Vec::new();
         }
         let holders = self.sessions_with(directory);
-        let others = holders
-            .filter(|(other, held)| *other != session && held.rights.contains(Delegation::FILES));
+        let others = holders.filter(|(other, held)| {
+            *other != session && held.delegation.contains(Delegation::FILES)
+        });
         others.map(|(other, _)| other).collect()
     }
 
@@ -228,10 +231,10 @@ impl DelegationTable {
         }
     }
 
-    pub fn remove(&mut self, session: SessionId, ino: InodeId, rights: Delegation) {
+    pub fn remove(&mut self, session: SessionId, ino: InodeId, delegation: Delegation) {
         let Some(held) = self.held.get_mut(&(ino, session)) else { return };
-        held.rights = held.rights.without(rights);
-        if !held.rights.is_empty() {
+        held.delegation = held.delegation.without(delegation);
+        if !held.delegation.is_empty() {
             return;
         }
         self.held.remove(&(ino, session));
@@ -311,7 +314,7 @@ impl DelegationTable {
         let mut inos: BTreeMap<SessionId, BTreeSet<InodeId>> = BTreeMap::new();
         for (&(ino, session), held) in &self.held {
             assert!(
-                !held.rights.is_empty() && !held.rights.intersects(Delegation::WRITE),
+                !held.delegation.is_empty() && !held.delegation.intersects(Delegation::WRITE),
                 "the table holds only read delegations"
             );
             if let Some(discarded) = self.discarded.get(&session) {
@@ -492,8 +495,8 @@ mod tests {
     #[test]
     fn oversized_reclaim_stays_incomplete_until_voided() {
         let mut table = DelegationTable::new(4);
-        let rights = [1, 2, 3].map(|ino| (InodeId(ino), Delegation::READ));
-        assert_eq!(table.reclaim(A, &rights, true), Err(Status::Busy));
+        let delegations = [1, 2, 3].map(|ino| (InodeId(ino), Delegation::READ));
+        assert_eq!(table.reclaim(A, &delegations, true), Err(Status::Busy));
         assert_eq!(table.generation(A), 0, "a reclaim that does not fit must stay incomplete");
         table.void(A);
         table.remove_discarded();
@@ -501,7 +504,7 @@ mod tests {
             table.may_be_open(A, FILE..=FILE),
             "after an incomplete reclaim, the session may have any file open"
         );
-        assert_eq!(table.reclaim(A, &rights, true), Ok(()));
+        assert_eq!(table.reclaim(A, &delegations, true), Ok(()));
         assert_eq!((table.generation(A), table.len()), (2, 0));
         table.check_invariants();
     }

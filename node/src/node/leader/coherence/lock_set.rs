@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
@@ -54,14 +53,14 @@ pub fn needs_no_recall(op: &Op) -> bool {
                 | Op::CompactFiles(_)
                 | Op::ReturnWrite { .. }
                 | Op::SetReservation { .. }
-                | Op::BeginSave(_)
-                | Op::StageTree(_)
+                | Op::BeginSave
+                | Op::StageTree
                 | Op::MarkRead(_)
                 | Op::ReleaseStores(_)
                 | Op::AdjustCredit(_)
                 | Op::Commit(_)
                 | Op::Batch(_)
-                | Op::XattrBatch(_)
+                | Op::XattrBatch { .. }
         )
 }
 
@@ -103,8 +102,8 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
             Some(ino) => lock_set.reads.push(ino),
             None => lock_set.change_entries(op),
         },
-        Op::StageFile(Needs(new)) => lock_set.reads.extend(child(&new.parent, &new.name)),
-        Op::Publish(Needs(file)) => {
+        Op::StageFile(new) => lock_set.reads.extend(child(&new.parent, &new.name)),
+        Op::Publish(file) => {
             lock_set.change_entries(op);
             lock_set.change(file.ino, Delegation::NONE);
             if let Some(ino) = child(&file.parent, &file.name) {
@@ -120,7 +119,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         Op::Measure(_) => {}
         Op::Unlink { parent, name }
         | Op::Rmdir { parent, name }
-        | Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => {
+        | Op::RemoveTree(RemoveTree { parent, name, .. }) => {
             lock_set.change_entries(op);
             child(parent, name).into_iter().for_each(|ino| lock_set.change(ino, data(ino, 1)));
         }
@@ -145,9 +144,9 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         }
         Op::SetAttributes { ino, .. }
         | Op::Write { ino, .. }
-        | Op::WriteIf(Needs(WriteIf { ino, .. }))
+        | Op::WriteIf(WriteIf { ino, .. })
         | Op::Allocate { ino, .. }
-        | Op::SetQuota(Needs(SetQuota { ino, .. })) => lock_set.change(*ino, Delegation::NAMES),
+        | Op::SetQuota(SetQuota { ino, .. }) => lock_set.change(*ino, Delegation::NAMES),
         Op::Copy { from, to, .. } => {
             lock_set.change(*to, Delegation::NAMES);
             lock_set.reads.push(*from);
@@ -156,13 +155,13 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
             lock_set.change(*ino, Delegation::NONE);
             lock_set.acquires.push(*ino);
         }
-        Op::ClaimStores(Needs(claim)) => {
+        Op::ClaimStores(claim) => {
             lock_set.change(claim.ino, Delegation::NAMES);
             lock_set.claims = Some(claim.ino);
         }
         // These serve to change attributes and links. Files whose data stays delegated to others
         // are dropped from the request before it is proposed.
-        Op::AcquireWrites(Needs(inos)) => {
+        Op::AcquireWrites(inos) => {
             lock_set.acquires = inos.iter().copied().filter(|ino| *ino != InodeId(0)).collect();
             lock_set.changes = lock_set.acquires.iter().map(|ino| (*ino, data(*ino, 0))).collect();
         }
@@ -174,13 +173,13 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         | Op::CompactFiles(_)
         | Op::ReturnWrite { .. }
         | Op::SetReservation { .. }
-        | Op::BeginSave(_)
-        | Op::StageTree(_)
+        | Op::BeginSave
+        | Op::StageTree
         | Op::MarkRead(_)
         | Op::ReleaseStores(_)
         | Op::AdjustCredit(_)
         | Op::Batch(_)
-        | Op::XattrBatch(_) => {}
+        | Op::XattrBatch { .. } => {}
         Op::Pipelined(_) => unreachable!("it was unwrapped when it arrived"),
     }
     if let Some(ino) = op.updates_snap_dir_of().and_then(|ino| child(&ino, &Name::snapshots())) {
@@ -251,7 +250,7 @@ impl LockSet {
         recalls: &mut Vec<(SessionId, Recall)>,
     ) {
         let search = Delegation(retained.0 & SEARCH_DELEGATION.0);
-        if search.contains(held.rights) {
+        if search.contains(held.delegation) {
             return;
         }
 
@@ -265,11 +264,11 @@ impl LockSet {
             .collect();
         // Files are recalled one by one, so `FILES` survives changes to the directory.
         let files = match retained.contains(Delegation::NAMES) {
-            true => Delegation(held.rights.0 & Delegation::FILES.0),
+            true => Delegation(held.delegation.0 & Delegation::FILES.0),
             false => Delegation::NONE,
         };
         let keeps_entries =
-            held.rights.contains(Delegation::NAMES) && retained.contains(Delegation::NAMES);
+            held.delegation.contains(Delegation::NAMES) && retained.contains(Delegation::NAMES);
         if keeps_entries && !names.is_empty() {
             let left: Vec<_> =
                 names.into_iter().filter(|name| !invalidated.contains(name)).collect();
@@ -280,12 +279,13 @@ impl LockSet {
                 // there, so recall the whole directory.
                 recalls.push((other, Recall::Inode { ino, keep: files.with(search) }));
             }
-        } else if keeps_entries && held.rights.intersects(Delegation::READ.with(SEARCH_DELEGATION))
+        } else if keeps_entries
+            && held.delegation.intersects(Delegation::READ.with(SEARCH_DELEGATION))
         {
             recalls.push((other, Recall::Inode { ino, keep: Delegation::NAMES.with(files) }));
         } else if !keeps_entries {
             let keep = files.with(search).with(Delegation(retained.0 & DATA_DELEGATION.0));
-            if !keep.contains(held.rights) {
+            if !keep.contains(held.delegation) {
                 recalls.push((other, Recall::Inode { ino, keep }));
             }
         }
@@ -298,11 +298,11 @@ const KEPT_FOR_READERS: Delegation = Delegation(Delegation::READ.0 | Delegation:
 /// The root of the subtree that the operation reads, removes or moves to another quota, if any.
 pub fn subtree_root(namespace: &Namespace, op: &Op) -> Option<InodeId> {
     let directory = match op {
-        Op::Fork(Needs(Fork { source, .. })) => Some(*source),
-        Op::Measure(Needs(ino)) => Some(*ino),
+        Op::Fork(Fork { source, .. }) => Some(*source),
+        Op::Measure(ino) => Some(*ino),
         // A new quota needs the subtree's usage. Changing an existing limit does not.
-        Op::SetQuota(Needs(set)) => Some(set.ino).filter(|ino| !namespace.has_quota(*ino)),
-        Op::RemoveTree(Needs(RemoveTree { parent, name, .. })) => namespace.child(*parent, name),
+        Op::SetQuota(set) => Some(set.ino).filter(|ino| !namespace.has_quota(*ino)),
+        Op::RemoveTree(RemoveTree { parent, name, .. }) => namespace.child(*parent, name),
         Op::Rename { from_parent, from_name, to_parent, mode, .. }
             if *mode != RenameMode::Exchange
                 && namespace.crosses_quota(*from_parent, *to_parent) =>
@@ -336,12 +336,12 @@ pub fn target_directory(op: &Op) -> Option<InodeId> {
 pub fn charged_quotas(namespace: &Namespace, op: &Op) -> BTreeSet<InodeId> {
     let inos = match op {
         Op::Write { ino, .. }
-        | Op::WriteIf(Needs(WriteIf { ino, .. }))
+        | Op::WriteIf(WriteIf { ino, .. })
         | Op::Allocate { ino, .. }
         | Op::SetXattr { ino, .. }
         | Op::Copy { to: ino, .. } => vec![*ino],
         Op::Rename { from_parent, to_parent, .. } => vec![*from_parent, *to_parent],
-        Op::Fork(Needs(fork)) => vec![namespace.snapshot_quota(fork).unwrap_or(fork.parent)],
+        Op::Fork(fork) => vec![namespace.snapshot_quota(fork).unwrap_or(fork.parent)],
         op => target_directory(op).into_iter().collect(),
     };
     namespace.quotas_of(&inos)
@@ -408,11 +408,11 @@ pub fn first_recall(
     let recall_parent =
         |parent, child: Option<_>| recall(parent, child.map_or(Needed::Everything, Needed::Child));
     match query {
-        Query::Lookup { parent, name } | Query::LookupFile(Needs((parent, name))) => {
+        Query::Lookup { parent, name } | Query::LookupFile { parent, name } => {
             let child = namespace.child(*parent, name);
             recall_parent(*parent, child).or_else(|| recall(child?, Needed::Permissions))
         }
-        Query::Resolve { path } | Query::Find(Needs(path)) => {
+        Query::Resolve { path } | Query::Find(path) => {
             let mut ino = ROOT;
             for name in path.iter().take(limits::PATH_NAMES_MAX) {
                 let child = namespace.child(ino, name);

@@ -325,10 +325,9 @@ impl Recalls {
     /// granted again until the recall is acknowledged. The session returns only what it held when
     /// the recall arrived, so the leader would count the new grant as returned while the session
     /// still uses it.
-    pub fn is_recalled(&self, session: SessionId, ino: InodeId, rights: Delegation) -> bool {
+    pub fn is_recalled(&self, session: SessionId, ino: InodeId, delegation: Delegation) -> bool {
         let inode = |keep| (session, Recall::Inode { ino, keep: Delegation(keep) });
-        let overlaps =
-            |item: &Recall| matches!(item, Recall::Inode { keep, .. } if !keep.contains(rights));
+        let overlaps = |item: &Recall| matches!(item, Recall::Inode { keep, .. } if !keep.contains(delegation));
         let mut inodes = self.by_item.range(inode(0)..=inode(u8::MAX));
         let first = Name::new([1]).expect("the smallest valid name");
         let mut names =

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::level::Needs;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::batch::Change;
 use dfs_proto::wire::namespace::Op;
@@ -62,11 +61,11 @@ impl Releases {
             | Op::AdjustCredit(_) => {}
             Op::ReturnWrite { ino } => self.on_returned(session, *ino),
             Op::Commit(commits) => {
-                for commit in commits.iter().filter(|commit| commit.returns_right) {
+                for commit in commits.iter().filter(|commit| commit.returns_delegation) {
                     self.on_returned(session, commit.ino);
                 }
             }
-            Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
+            Op::Batch(batch) | Op::XattrBatch { batch, .. } => {
                 for step in &batch.steps {
                     if let Change::ReturnWrite { ino } = step.change {
                         self.on_returned(session, ino);
@@ -74,9 +73,7 @@ impl Releases {
                 }
             }
             Op::AcquireWrite { ino } => self.on_acquired(session, *ino),
-            Op::AcquireWrites(Needs(inos)) => {
-                inos.iter().for_each(|ino| self.on_acquired(session, *ino))
-            }
+            Op::AcquireWrites(inos) => inos.iter().for_each(|ino| self.on_acquired(session, *ino)),
             Op::SetLock { ino, .. } => {
                 self.on_acquired(session, *ino);
                 self.release(session);

@@ -19,7 +19,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -324,7 +323,7 @@ impl Orphans {
             metadata.tasks.run_round_at(io.now);
         }
         if !uncharged.is_empty() {
-            let command = Command::ChargeOrphans(Needs(uncharged));
+            let command = Command::ChargeOrphans(uncharged);
             metadata.propose_task(io, LeaderTask::ChargeOrphans, command);
         }
         if !truncated.is_empty() {
@@ -347,7 +346,7 @@ impl Orphans {
 /// A low estimate of the blocks that must be freed before a refused operation fits into its quota.
 fn missing_blocks(namespace: &Namespace, op: &Op, blocks_left: u64) -> u64 {
     let growth = match op {
-        Op::Write { ino, patches, .. } | Op::WriteIf(Needs(WriteIf { ino, patches, .. })) => {
+        Op::Write { ino, patches, .. } | Op::WriteIf(WriteIf { ino, patches, .. }) => {
             let size = namespace.attributes(*ino).map_or(0, |file| file.size);
             let allocated = size.max(namespace.counted_blocks(*ino) * 512);
             let beyond_end = |patch: &Patch| {
@@ -391,7 +390,7 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
 pub fn expects_space(namespace: &Namespace, open_files: &OpenFiles, command: &Command) -> bool {
     let needed: usize = match command {
         Command::Request {
-            op: Op::Write { chunks, .. } | Op::WriteIf(Needs(WriteIf { chunks, .. })),
+            op: Op::Write { chunks, .. } | Op::WriteIf(WriteIf { chunks, .. }),
             ..
         } => chunks.iter().map(|chunk| chunk.length as usize).sum(),
         _ => 0,

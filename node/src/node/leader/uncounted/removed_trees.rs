@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::level::Needs;
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -30,7 +29,7 @@ impl RemovedTrees {
     /// `NotFound`.
     pub fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let (ino, bytes) = match op {
-            Op::Write { ino, patches, .. } | Op::WriteIf(Needs(WriteIf { ino, patches, .. })) => {
+            Op::Write { ino, patches, .. } | Op::WriteIf(WriteIf { ino, patches, .. }) => {
                 let lengths = patches.iter().map(|patch| patch.length.max(PAGE_BYTES));
                 (*ino, lengths.fold(0, u64::saturating_add))
             }
@@ -45,8 +44,8 @@ impl RemovedTrees {
             // These would make inodes lose track of their former quota.
             Op::Unlink { parent, .. }
             | Op::Rmdir { parent, .. }
-            | Op::RemoveTree(Needs(RemoveTree { parent, .. }))
-            | Op::SetQuota(Needs(SetQuota { ino: parent, .. }))
+            | Op::RemoveTree(RemoveTree { parent, .. })
+            | Op::SetQuota(SetQuota { ino: parent, .. })
                 if namespace.former_quota(*parent).is_some() =>
             {
                 return Err(Status::NotFound);
@@ -95,7 +94,7 @@ mod tests {
     fn removed_tree(world: &mut World, count: usize) -> ([InodeId; 2], Vec<InodeId>) {
         let top = world.directory(ROOT, "top");
         let limits = Some(QuotaLimits { bytes: Some(QUOTA_BYTES), files: None });
-        world.op(Op::SetQuota(Needs(SetQuota { ino: top, limits, user: None }))).unwrap();
+        world.op(Op::SetQuota(SetQuota { ino: top, limits, user: None })).unwrap();
         let tree = world.directory(top, "tree");
         let inner = world.directory(tree, "inner");
         let create = |n: usize| world.create_with(inner, &n.to_string(), NewKind::File, 0o644, 0);
@@ -103,7 +102,7 @@ mod tests {
         let name = Name::new("tree").unwrap();
         world.op(Op::Link { ino: files[0], parent: ROOT, name: name.clone() }).unwrap();
         let removal = RemoveTree { parent: top, name, required_owner: None };
-        world.op(Op::RemoveTree(Needs(removal))).unwrap();
+        world.op(Op::RemoveTree(removal)).unwrap();
         ([tree, inner], files)
     }
 

@@ -10,7 +10,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::level::Needs;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -71,15 +70,15 @@ impl WasteLimits {
         let length = |chunks: &[ChunkClaim]| chunks.iter().map(|new| u64::from(new.length)).sum();
         let mut count = |ino, bytes| self.count_written(namespace, ino, bytes);
         match op {
-            Op::Write { ino, chunks, .. } | Op::WriteIf(Needs(WriteIf { ino, chunks, .. })) => {
+            Op::Write { ino, chunks, .. } | Op::WriteIf(WriteIf { ino, chunks, .. }) => {
                 count(*ino, length(chunks))
             }
             Op::Commit(commits) => {
                 commits.iter().for_each(|commit| count(commit.ino, length(&commit.chunks)))
             }
-            Op::Batch(batch) | Op::XattrBatch(Needs((batch, _))) => {
+            Op::Batch(batch) | Op::XattrBatch { batch, .. } => {
                 for step in &batch.steps {
-                    if let Change::StoredName(Needs(stored)) = &step.change {
+                    if let Change::StoredName(stored) = &step.change {
                         count(stored.name.ino, stored.chunk.length.into());
                     }
                 }
@@ -176,9 +175,9 @@ impl WasteLimits {
     pub fn check(&self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let restriction = match op {
             _ if self.restrictions.is_empty() => None,
-            Op::Write { ino, .. }
-            | Op::WriteIf(Needs(WriteIf { ino, .. }))
-            | Op::Copy { to: ino, .. } => self.restriction_on(namespace, *ino),
+            Op::Write { ino, .. } | Op::WriteIf(WriteIf { ino, .. }) | Op::Copy { to: ino, .. } => {
+                self.restriction_on(namespace, *ino)
+            }
             // These could bring in more waste, or move it out of the way of the next scan.
             Op::Link { parent, .. } | Op::Rename { to_parent: parent, .. } => {
                 self.restriction_on(namespace, *parent)
@@ -190,7 +189,7 @@ impl WasteLimits {
             (Some(Restriction::Refuse), _) => Err(Status::QuotaExceeded),
             (
                 Some(Restriction::CompactFirst),
-                Op::Write { ino, patches, .. } | Op::WriteIf(Needs(WriteIf { ino, patches, .. })),
+                Op::Write { ino, patches, .. } | Op::WriteIf(WriteIf { ino, patches, .. }),
             ) if patches.iter().any(|patch| namespace.overwrites_wasteful_slot(*ino, patch)) => {
                 Err(Status::Busy)
             }

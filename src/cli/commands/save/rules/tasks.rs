@@ -32,8 +32,8 @@ impl Newest {
     pub fn fulfills(&self, task: &Task) -> bool {
         let Task::Copy(wanted) = task else { return false };
         let is_readable = self.id.cluster.0 != 0;
-        let has_it = self.id.name == wanted.0.name && !self.notes.is_damaged;
-        is_readable && (has_it || self.id.name > wanted.0.name)
+        let has_it = self.id.name == wanted.name && !self.notes.is_damaged;
+        is_readable && (has_it || self.id.name > wanted.name)
     }
 }
 
@@ -73,7 +73,7 @@ pub enum SavePlan {
 
 impl Cluster {
     fn state(&self) -> SavesState {
-        self.report.findings.0.saves.0.as_ref().map(|it| it.state.clone()).unwrap_or_default()
+        self.report.findings.saves.as_ref().map(|it| it.state.clone()).unwrap_or_default()
     }
 
     /// Whether the cluster has this ID, or had it before `dfs recover`.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_node::node::{Node, Start};
 use dfs_proto::health::{self, recovery};
-use dfs_proto::level::{Level, Needs};
+use dfs_proto::level::Level;
 use dfs_proto::limits::INLINE_WRITE_BYTES_MAX;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -74,7 +74,7 @@ pub struct Operator {
 }
 
 fn status(site: &Site) -> Option<Box<SavesReport>> {
-    site.leader()?.report().findings.0.saves.0
+    site.leader()?.report().findings.saves
 }
 
 fn is_open(site: &Site) -> bool {
@@ -389,7 +389,7 @@ impl Operator {
         self.settle();
         self.change_files();
         let index = self.site.leader()?.report().applied;
-        self.call(Call::Query(Query::SaveNow(Needs(index))));
+        self.call(Call::Query(Query::SaveNow(index)));
         assert!(self.site.wait(2, is_saved), "the request is ignored{}", self.site.describe());
         Some(())
     }

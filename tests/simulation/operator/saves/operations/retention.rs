@@ -187,7 +187,7 @@ impl Operator {
         self.site.open_console();
         self.call(list(ROOT));
         let index = self.site.leader().expect("a leader").report().applied;
-        self.call(Call::Query(Query::SaveNow(Needs(index))));
+        self.call(Call::Query(Query::SaveNow(index)));
         let disks = self.disks();
         self.site.expect("a new save on every disk", |site| {
             let state = status(site).unwrap_or_default().state;

@@ -55,7 +55,7 @@ impl Operator {
         }
         self.boot();
         self.check_restore();
-        let warning = status(&self.site).and_then(|saves| saves.state.base_warning.0);
+        let warning = status(&self.site).and_then(|saves| saves.state.base_warning);
         assert_eq!(warning.is_some_and(|it| it.contains("partial")), is_partial);
         self.save_everywhere();
     }

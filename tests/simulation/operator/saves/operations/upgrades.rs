@@ -74,5 +74,5 @@ impl Operator {
 }
 
 fn level(site: &Site) -> Option<Level> {
-    site.leader().map(|leader| leader.map().level.0)
+    site.leader().map(|leader| leader.map().level)
 }

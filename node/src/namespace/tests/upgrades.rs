@@ -2,9 +2,8 @@
 //!
 //! A cluster keeps such state for as long as it runs, so these tests outlive the rules that made
 //! it. `tests/frozen/LEVEL.grown/` has Raft snapshots at that level, each with a description of its
-//! contents. They come from [`growth`], whose test `record_grown_clusters` never overwrites them.
-
-mod growth;
+//! contents. Those at level 31 are of clusters that grew from level 12, and stored all that they
+//! could on the way. Today's code cannot record them again.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -56,7 +55,7 @@ impl World {
         for (path, ino) in self.paths() {
             let Attributes { mode, uid, gid, links, size, blocks, mtime, rdev, replicas, .. } =
                 self.attributes(ino);
-            let (number, time, replicas) = (ino.0, mtime.seconds, replicas.0.chosen());
+            let (number, time, replicas) = (ino.0, mtime.seconds, replicas.chosen());
             let copies = replicas.map_or(String::new(), |count| format!(" replicas={count}"));
             let contents = self.describe_contents(ino) + &self.describe_xattrs(ino);
             writeln!(
