@@ -41,7 +41,7 @@ fn hello() -> Hello {
         lane: Lane::Bulk,
         expect: None,
         token,
-        level: Level::FIRST,
+        level: Level::OWN,
     }
 }
 

@@ -33,7 +33,7 @@ const CLIENT: u64 = 22;
 
 fn hello(sender: u64, lane: Lane) -> Hello {
     let token = SessionToken::default();
-    let level = Level::FIRST;
+    let level = Level::OWN;
     Hello { cluster: CLUSTER, kind: ProcessKind::Node, sender, lane, expect: None, token, level }
 }
 

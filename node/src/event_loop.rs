@@ -370,8 +370,8 @@ fn run(
         let wall = clock::wall();
         let messages = events.len();
         events.drain(..).for_each(|event| handle(&mut node, &net, now, wall, event));
-        if let Some(host) = net.take_stale_dialer() {
-            node.on_stale_dial(now, host);
+        if let Some((peer, level)) = net.take_outdated_node() {
+            node.on_outdated_node(now, &peer, level);
         }
         match stop.level() {
             RUN => {}

@@ -148,7 +148,7 @@ fn advice(status: Status) -> Option<&'static str> {
              unsynced data with `dfs evict`"
         }
         Status::WrongCluster => "check --nodes: the addresses belong to different clusters",
-        Status::WrongVersion => "install the same dfs version on all machines",
+        Status::WrongVersion => "releases work only with the one before and after them",
         Status::SessionGone => "run the command again",
         Status::IsDirectory => "specify a file",
         Status::NotEmpty => "use `dfs rm -r`",

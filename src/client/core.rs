@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::internal::SharingBug;
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkEvent;
 use dfs_proto::peers::PeersOutput;
@@ -671,7 +672,19 @@ impl Core {
     fn on_session_opened(&mut self, result: Result<Response, Status>) {
         let Cluster { io, requests, .. } = &mut self.cluster;
         requests.is_over_limit = matches!(result, Err(TOO_MANY_SESSIONS));
+        // A new cluster raises its level for its first session, so it can be judged only now. Clients
+        // that open early only look after the cluster.
+        let is_outdated = io.map.as_ref().is_some_and(|map| map.level < Level::OLDEST)
+            && !requests.may_open_early;
         match result {
+            Ok(Response::Renewed { epoch, .. }) if is_outdated => {
+                requests.note_epoch(io, epoch);
+                if requests.has_latest_map(io) {
+                    io.output(Output::Event(Event::Refused(Status::WrongVersion)));
+                }
+                let at = io.now + io.backoff(u32::MAX);
+                io.arm(at, Timer::OpenSession);
+            }
             Ok(_) => {
                 io.phase = Phase::Ready;
                 let cluster = io.map.as_ref().map_or(ClusterId(0), |map| map.cluster);

@@ -149,8 +149,8 @@ pub enum Event {
     /// All known addresses belong to other clusters, so this client's cluster no longer exists. All
     /// further calls fail.
     WrongCluster,
-    /// No configured node accepts this client, because the secret or the protocol version does not
-    /// match. The client keeps retrying.
+    /// No configured node accepts this client, because of the secret or a protocol level. That
+    /// includes the cluster's level. The client keeps retrying.
     Refused(Status),
     /// Buffered writes were lost for the given reason; the session continues. The error is also
     /// returned by the file's next `Call::Sync`, and by any `Call::Flush` that was waiting for the
@@ -164,7 +164,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum LossScope {
-    /// Anywhere. Before protocol level 24, clients do not know the quota of an inode.
+    /// Anywhere.
     #[default]
     Unknown,
     /// Outside all quotas.

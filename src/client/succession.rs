@@ -8,7 +8,7 @@ use crate::config::Config;
 use crate::interface::Call;
 
 /// Joins the session that `config` has the token of, and ends it. Nodes cannot tell this from the
-/// session's own client, so it works at every protocol level, and only for the token's holder.
+/// session's own client, so it works only for the token's holder.
 /// Blocks for up to the operation timeout.
 pub fn end_session(config: Config, secret: Option<SecretFile>) -> Result<(), Status> {
     let client =

@@ -9,13 +9,9 @@
 use bytes::Bytes;
 
 use crate::cluster::capacity::{allocation, chunk_charge};
-use crate::level::Level;
 use crate::limits::{CHUNK_BYTES_MAX, VERIFY_GROUP_BYTES};
 use crate::status::Status;
 use crate::types::ByteRange;
-
-/// First protocol level with compressed chunks.
-pub const COMPRESSION_SINCE: Level = Level::new(25);
 
 /// A compressed chunk is padded with zeros to an eighth of its length. LZ4 alone would let a small
 /// message cause 250 times as much work.

@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use crate::cluster::locality::{
-    LOCALITY_SINCE, displaced_target, order_with_local, split_receipts,
-};
+pub use crate::cluster::locality::{displaced_target, order_with_local, split_receipts};
 pub use crate::fsck::paths::temporary_files;
 pub use crate::id_map::{IdHasher, IdMap};
 pub use crate::machine::MachineKey;
@@ -19,11 +17,8 @@ pub use crate::posix::xattr_rules::{
 pub use crate::sharing_bug::SharingBug;
 pub use crate::sparse_maps::{decrement, remove_member};
 use crate::time::Time;
-pub use crate::wire::backlog::{BACKLOG_SINCE, avoidable_bytes, avoidable_bytes_in};
-pub use crate::wire::conditional_write::{
-    REWRITES_SINCE, SEALED_SLOTS_SINCE, WRITE_IF_SINCE, extents_digest, replaced_range,
-    scattered_digest,
-};
+pub use crate::wire::backlog::{avoidable_bytes, avoidable_bytes_in};
+pub use crate::wire::conditional_write::{extents_digest, replaced_range, scattered_digest};
 use crate::wire::handshake::SessionToken;
 use crate::wire::message::Request;
 pub use crate::wire::namespace::{ChunkExtents, WriteCondition};

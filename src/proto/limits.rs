@@ -297,8 +297,6 @@ pub const DELETE_RETRY: Duration = Duration::from_millis(500);
 /// Size of one slice of a Raft snapshot, and the number of slices in flight.
 pub const SNAPSHOT_SLICE_BYTES: usize = 256 << 10;
 pub const SNAPSHOT_WINDOW: u32 = 8;
-/// How long a draining node of a release below level 26 waits for progress.
-pub const LEAVE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum bytes of outstanding FUSE writes per mount, in addition to its cache. A write that waits
 /// for this budget blocks all later requests.
 pub const MOUNT_WRITE_BYTES_MAX: usize = 64 << 20;
@@ -414,10 +412,6 @@ pub const COMMIT_PATCHES_MAX: usize = 256;
 pub const COMMIT_BYTES_MAX: usize = 128 << 10;
 /// Dirty ranges up to this size are packed into a shared chunk.
 pub const WRITEBACK_PACK_BYTES_MAX: usize = 64 << 10;
-/// If too few nodes have space for a chunk, clients before 0.4.0 divide their largest chunk size by
-/// `SMALL_CHUNK_SHARE` and try again, down to `SMALL_CHUNK_BYTES_MIN`.
-pub const SMALL_CHUNK_SHARE: usize = 8;
-pub const SMALL_CHUNK_BYTES_MIN: usize = 16 << 10;
 /// Initial amount of space that a client reserves beyond the needs of its dirty data.
 pub const RESERVE_SURPLUS_MIN: u64 = 1 << 20;
 /// Backoff before a client reserves more space, after it got less than it requested or was asked to

@@ -5,8 +5,6 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::{Level, VariantFallback};
-
 macro_rules! statuses {
     ($($name:ident = $number:literal, $errno:ident, $text:literal;)*) => {
         /// Why a request failed. Numbers are stable, because nodes and clients exchange them and
@@ -110,10 +108,9 @@ statuses! {
     RoleTooLow = 66, EACCES, "this operation needs a key with a higher role";
 }
 
-/// Returns the wire number, downgraded to a status that the peer's protocol level supports.
 impl From<Status> for u16 {
     fn from(status: Status) -> u16 {
-        Level::present().downgrade(status, Status::newer()).number()
+        status.number()
     }
 }
 
@@ -133,32 +130,6 @@ impl Status {
     /// Whether the two ends of a connection have no key in common.
     pub fn is_about_secret(self) -> bool {
         matches!(self, Status::SecretMissing | Status::WrongSecret | Status::NoSecret)
-    }
-
-    /// Statuses added after the first protocol level, with their fallbacks, oldest first.
-    pub fn newer() -> &'static [VariantFallback<Status>] {
-        const SINCE_16: Level = Level::new(16);
-        const fn since_16(word: Status, older: Status) -> VariantFallback<Status> {
-            VariantFallback { word, since: SINCE_16, older }
-        }
-        const {
-            &[
-                since_16(Status::Unfinished, Status::Busy),
-                since_16(Status::OtherQuota, Status::NotPermitted),
-                since_16(Status::QuotaExceeded, Status::NoSpace),
-                since_16(Status::QuotaInUse, Status::Busy),
-                VariantFallback {
-                    word: Status::Unsaved,
-                    since: Level::new(26),
-                    older: Status::Conflict,
-                },
-                VariantFallback {
-                    word: Status::Restoring,
-                    since: Level::new(26),
-                    older: Status::NotMember,
-                },
-            ]
-        }
     }
 
     /// The stable number.

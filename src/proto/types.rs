@@ -55,7 +55,7 @@ id_u64!(
 );
 id_u64!(
     /// An inode number, never reused. The root is 1. The cluster hands out numbers to sessions in
-    /// blocks. Below protocol level 14, each session instead gets its own range of 2^32 numbers,
+    /// blocks. The first releases gave each session its own range of 2^32 numbers instead,
     /// identified by the upper 32 bits.
     #[derive(Debug)]
     InodeId

@@ -51,7 +51,9 @@ pub mod internal {
     pub use crate::net::inherited::known_hosts;
     pub use crate::net::liveness::{Liveness, TcpState, Verdict};
     pub use crate::net::resolver::inherit_hosts;
-    pub use crate::net::unreachable::{log_unreachable_nodes, unreachable_nodes, user_refusal};
+    pub use crate::net::unreachable::{
+        log_unreachable_nodes, unreachable_nodes, user_refusal, version_refusal,
+    };
     pub use crate::oom::{adjust_oom_score, avoid_oom_killer};
     #[cfg(feature = "programs")]
     pub use crate::options::{

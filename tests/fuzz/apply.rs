@@ -78,13 +78,6 @@ impl State {
     }
 
     fn apply(&mut self, command: Command) {
-        // It is the leader that keeps a claim exclusive, which the simulation checks.
-        if let Command::Request { session, op: Op::ClaimStores(claim), .. } = command
-            && self.namespace.exclusive_claimant(claim.ino).is_some_and(|other| other != session)
-        {
-            return;
-        }
-
         let index = self.namespace.applied() + 1;
         let time = Timestamp { seconds: index as i64, nanos: 0 };
         let level = self.namespace.level();

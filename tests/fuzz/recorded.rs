@@ -2,8 +2,7 @@
 //! bytes.
 //!
 //! The recordings are in `tests/frozen/`. Before each release, a test run with `DFS_RECORD` set
-//! adds one message of every kind. A file named `N.bodies` is encoded at protocol level N. The
-//! older `*.messages` files use the first level.
+//! adds one message of every kind. A file named `N.bodies` is encoded at protocol level N.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -35,7 +34,6 @@ fn recorded_messages_are_read_and_written_as_before() {
     for file in fs::read_dir(directory()).expect("recordings") {
         let path = file.expect("readable").path();
         let level = match path.file_name().and_then(|name| name.to_str()?.rsplit_once('.')) {
-            Some((_, "messages")) => Level::FIRST,
             Some((level, "bodies")) => Level::new(level.parse().expect("a level")),
             _ => continue,
         };

@@ -31,7 +31,6 @@ use dfs_proto::limits;
 use dfs_test_support::{env_number, is_sweep, seed_count, seeds};
 
 use crate::plan::Plan;
-use crate::plan::realistic::{LAST_RELEASE, assert_level_is_pinned};
 use crate::run::Run;
 use crate::run::coverage::Coverage;
 use crate::run::faults::byzantine::{ignores_recalls, run_byzantine_plan};
@@ -160,14 +159,6 @@ fn fixed_seeds() {
 }
 
 #[test]
-fn regression_seeds_keep_their_levels() {
-    let plans = REALISTIC_REGRESSION_SEEDS.iter().copied().map(Plan::realistic);
-    for plan in plans.filter(|plan| plan.older_nodes > 0) {
-        assert_level_is_pinned(plan.seed, plan.older_level);
-    }
-}
-
-#[test]
 fn one_seed() {
     if let Some(seed) = env_number("DFS_SEED") {
         check_seeds("one_seed", Plan::realistic, [seed].into_iter(), None);
@@ -200,13 +191,9 @@ fn clients_with_workers() {
     check_plans(18, |seed| Plan::realistic(seed).with_workers());
 }
 
-/// Upgrades from the last release, or from `DFS_LEVEL`.
 #[test]
-fn upgrades_from_one_level() {
-    check_plans(2, |seed| {
-        let level = env_number("DFS_LEVEL").map(|level| Level::new(level as u16));
-        Plan::upgrade_from(seed, level.unwrap_or(LAST_RELEASE))
-    });
+fn upgrades_from_the_last_release() {
+    check_plans(2, Plan::upgrade);
 }
 
 #[test]

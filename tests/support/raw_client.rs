@@ -18,7 +18,7 @@ pub fn hello(token: u128, lane: Lane) -> Hello {
     let token = SessionToken::new(token);
     let kind = ProcessKind::Client;
     let sender = token.session().0;
-    Hello { cluster: ClusterId(0), kind, sender, lane, expect: None, token, level: Level::FIRST }
+    Hello { cluster: ClusterId(0), kind, sender, lane, expect: None, token, level: Level::OWN }
 }
 
 /// A blocking connection to a node that sends requests without validating them.

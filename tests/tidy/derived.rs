@@ -3,7 +3,6 @@
 
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
 use dfs_proto::cluster::placement::{group_in, group_of, owners};
-use dfs_proto::level::Since;
 use dfs_proto::types::{ChunkHash, ClusterId, NodeId};
 use dfs_proto::wire::frame::{EncryptedPrefix, Endpoints, FrameKind, Header};
 use dfs_proto::wire::handshake::SessionToken;

@@ -1,7 +1,7 @@
 //! Compares the encoded types and protocol limits with the baselines in `tests/frozen/`, and checks
 //! that `apply`, which executes Raft log entries, is deterministic.
 //!
-//! A cluster may mix this release with any later one. Existing definitions therefore never change,
+//! A cluster may mix this release with the previous or the next one. Existing definitions therefore never change,
 //! and types are extended only as `src/proto/level.rs` describes. To record additions, run:
 //!
 //!     DFS_FREEZE=1 cargo test --test tidy frozen
@@ -10,10 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::iter::Peekable;
 
-use dfs_proto::level::{Level, VariantFallback};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
-use dfs_proto::status::Status;
-use dfs_proto::wire::activity::Operation;
 
 use crate::constants::Constants;
 use crate::encoded::{Part, Types, types};
@@ -133,7 +131,8 @@ fn read_parts<'a>(lines: &mut Peekable<impl Iterator<Item = &'a str>>, depth: us
 struct ExtensionRules {
     /// The protocol level of the baseline.
     frozen: Level,
-    /// The protocol level of this build.
+    /// The protocol levels of this build.
+    oldest: Level,
     own: Level,
 }
 
@@ -148,17 +147,23 @@ impl ExtensionRules {
         })
     }
 
+    /// The type, without a `Since` or `Needs` that every supported level has.
+    fn without_expired<'a>(&self, ty: &'a str) -> &'a str {
+        let unwrap = || {
+            let arguments = ty.strip_prefix("Since<").or_else(|| ty.strip_prefix("Needs<"))?;
+            let (number, inner) = arguments.strip_suffix('>')?.split_once(", ")?;
+            (Level::new(number.parse().ok()?) <= self.oldest).then_some(inner)
+        };
+        unwrap().unwrap_or(ty)
+    }
+
     /// Returns an error message if adding this part breaks older releases.
     fn check_addition(&self, path: &str, added: &Part) -> Option<String> {
         let next = self.frozen.number() + 1;
         let advice = match path {
+            // These have no payload, so their senders need a gate.
             "enum dfs_proto::Status" | "enum dfs_proto::Operation" => {
-                if has_fallback(&added.name) {
-                    return None;
-                }
-                format!(
-                    "Give it a fallback in the enum's `newer()`, with `since: Level::new({next})`"
-                )
+                format!("Send it only behind `Level::gate({next})`, and add it to {TYPES} by hand")
             }
             _ if path.starts_with("enum ") && !path.contains(", ") => {
                 if matches!(&added.parts[..], [one] if self.is_new("Needs", &one.content)) {
@@ -181,17 +186,9 @@ impl ExtensionRules {
     }
 }
 
-/// Whether a `Status` or `Operation` variant has a fallback for older releases.
-fn has_fallback(name: &str) -> bool {
-    fn names<T: std::fmt::Debug>(newer: &[VariantFallback<T>]) -> Vec<String> {
-        newer.iter().map(|newer| format!("{:?}", newer.word)).collect()
-    }
-    [names(Status::newer()), names(Operation::newer())].concat().iter().any(|word| word == name)
-}
-
 /// Describes the first incompatible change from `old` to `new`. `path` identifies the part.
 fn incompatibility(path: &str, old: &Part, new: &Part, rules: &ExtensionRules) -> Option<String> {
-    if old.content != new.content {
+    if rules.without_expired(&old.content) != new.content {
         return Some(format!(
             "{path} was `{}` and is `{}`.\n    Rule: encoded fields keep their types and serde \
              attributes, because older releases decode them that way.",
@@ -274,7 +271,11 @@ fn frozen_types_are_unchanged() {
     let recorded = fs::read_to_string(root().join(TYPES)).unwrap_or_default();
     let mut lines = recorded.lines().filter(|line| !line.starts_with('#')).peekable();
     let frozen = recorded.lines().find_map(|line| line.strip_prefix(LEVEL_PREFIX)?.parse().ok());
-    let rules = ExtensionRules { frozen: Level::new(frozen.expect("a level")), own: Level::OWN };
+    let rules = ExtensionRules {
+        frozen: Level::new(frozen.expect("a level")),
+        oldest: Level::OLDEST,
+        own: Level::OWN,
+    };
     let (findings, mut new) = compare_types(&read_parts(&mut lines, 0), &types, &rules);
     assert_none(
         findings,
@@ -366,7 +367,8 @@ fn only_incompatible_type_changes_are_reported() {
     let frozen = read_parts(&mut text.lines().peekable(), 0);
     assert_eq!(frozen, old.values().cloned().collect::<Vec<_>>());
 
-    let rules = ExtensionRules { frozen: Level::new(13), own: Level::new(14) };
+    let rules =
+        ExtensionRules { frozen: Level::new(13), oldest: Level::new(13), own: Level::new(14) };
     let compare = |from: &str, to: &str| {
         let changed = format!("{S} {E}").replace(from, to);
         assert_ne!(changed, format!("{S} {E}"));
@@ -411,6 +413,8 @@ fn only_incompatible_type_changes_are_reported() {
         let types = types_of(&format!("#[derive(Serialize)] struct N({fields});"));
         assert_eq!(empty_elements(&types).is_empty(), is_allowed, "{fields}");
     }
+    assert_eq!(rules.without_expired("Since<13, Vec<u8>>"), "Vec<u8>");
+    assert_eq!(rules.without_expired("Needs<14, u8>"), "Needs<14, u8>");
     let added = compare("const", "#[derive(Serialize)] struct N(u64); const");
     assert_eq!(added, (vec![], vec!["struct a::N".to_string()]));
 }

@@ -1,6 +1,6 @@
 //! Checks that `tests/releases.txt` is complete, and that each release in it has its records.
 
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, OLDEST_RELEASE};
 
 use super::{assert_none, document, root};
 
@@ -28,33 +28,35 @@ fn only_the_newest_level_can_be_unreleased() {
     let levels: Vec<u16> = releases().iter().map(|release| release.level).collect();
 
     assert!(levels.is_sorted(), "{levels:?}");
-    assert_eq!(levels[0], Level::FIRST.number());
-    let previous = Level::OWN.number() - 1;
-    assert!(levels.contains(&previous), "tests/releases.txt has no release of level {previous}");
+    let last = levels.last().copied();
+    let is_supported =
+        last == Some(Level::OLDEST.number()) && Level::OWN.number() == Level::OLDEST.number() + 1;
+    assert!(
+        is_supported,
+        "the levels must be the last release's and the next; see CONTRIBUTING.md"
+    );
+}
+
+#[test]
+fn the_oldest_supported_release_is_named_alike_everywhere() {
+    let Release { version, level, .. } = releases().pop().expect("a release");
+
+    assert_eq!(version, OLDEST_RELEASE);
+    let settings = format!("\noldest_level={level}\noldest_release={version}\n");
+    assert!(document("examples/deploy/package/preinst").contains(&settings));
 }
 
 #[test]
 fn every_release_has_its_records() {
-    let exists = |path: String| root().join(path).exists();
-    let notes = document("src/doc/operations/upgrading.md")
-        + &document("src/doc/operations/older-releases.md");
-
     let mut findings = Vec::new();
     for Release { version, level, commit } in releases() {
-        let is_frozen = |extension: &str| exists(format!("tests/frozen/{level}.{extension}"));
-        for (record, is_present) in [
-            ("log entries", is_frozen("logs") || is_frozen("entries")),
-            ("messages", is_frozen("bodies") || is_frozen("messages")),
-            (
-                "save",
-                exists(format!("tests/saves/{level}{}", if level < 22 { "" } else { "-full" })),
-            ),
-            ("upgrade notes", notes.contains(&format!("\n## {version} "))),
-        ] {
-            if !is_present {
-                findings.push(format!("{version} ({commit}): {record}"));
-            }
+        let mut records =
+            vec![format!("tests/saves/{level}{}", if level < 22 { "" } else { "-full" })];
+        if level >= Level::OLDEST.number() {
+            records.extend(["logs", "bodies"].map(|kind| format!("tests/frozen/{level}.{kind}")));
         }
+        let missing = records.into_iter().filter(|path| !root().join(path).exists());
+        findings.extend(missing.map(|path| format!("{version} ({commit}): {path}")));
     }
     assert_none(findings, "records are missing; see the checklist in .github/CONTRIBUTING.md");
 }

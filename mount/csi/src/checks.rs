@@ -96,15 +96,10 @@ fn contents(client: &Client) -> Result<Vec<String>, Error> {
 /// Checks that the cluster can change to `nodes`, each of which contributes `memory` bytes.
 fn check_cluster(report: &StatusReport, nodes: &[Address], memory: u64) -> Result<(), String> {
     let level = report.metadata.level;
-    if level > Level::OWN {
-        return Err(format!(
-            "the cluster runs at protocol level {}, so nodes with this image (level {}) could not \
-            join it; use a newer image",
-            level.number(),
-            Level::OWN.number()
-        ));
-    }
-    let members = report.members.iter().map(|node| &node.member);
+    if !(Level::OLDEST..=Level::OWN).contains(&level) {
+return Err(format!("nodes with this image could not join: the cluster {}", Unsupported(level)));
+}
+let members = report.members.iter().map(|node| &node.member);
     let running = members.filter(|member| member.state != MemberState::Dead);
     // Nodes from outside the release have another domain, and stay as they are.
     let (ours, others): (Vec<_>, Vec<_>) = running
@@ -185,6 +180,8 @@ mod tests {
         report.namespace_bytes = memory / 2;
         assert!(check_cluster(&report, &nodes, memory - 2).unwrap_err().contains("of metadata"));
         report.metadata.level = Level::new(Level::OWN.number() + 1);
-        assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("newer image"));
+        assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("newer release"));
+report.metadata.level = Level::new(Level::OLDEST.number() - 1);
+assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("0.8.0 first"));
     }
 }

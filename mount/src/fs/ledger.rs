@@ -22,10 +22,6 @@ const RECORD_BYTES: usize = 32;
 /// The scope of a loss that may be anywhere.
 const ANYWHERE: u64 = u64::MAX;
 
-/// The low byte of the kind with which 0.7.0 records each inode on the path to a loss. Bit 8 of
-/// that word is set for a directory.
-const DAMAGE_KIND: u8 = 11;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Session(SessionId),
@@ -77,7 +73,6 @@ pub(crate) enum Mark {
     /// Fail the inode's next fsync.
     Sync(InodeId),
     /// Fail a file's next read-only open, or the next create, link or rename in or of a directory.
-    /// Up to 0.7.0, a file with this mark fails its next rename instead.
     Use(InodeId),
     /// Ask the cluster what is above the directory, and mark that. Another mount may have moved it.
     Ancestors(InodeId),
@@ -162,32 +157,15 @@ impl Ledger {
     /// Parses the file's contents.
     pub fn load(bytes: &[u8]) -> Ledger {
         let mut ledger = Ledger::default();
-        let mut damage = Vec::new();
         let (records, _) = bytes.as_chunks::<RECORD_BYTES>();
         for (offset, bytes) in (0..).step_by(RECORD_BYTES).zip(records) {
             match Record::decode(bytes) {
                 Some(record) => _ = ledger.records.insert(record.key(), (offset, record)),
-                None if bytes[0] == DAMAGE_KIND => damage.push((offset, words(bytes))),
                 None => ledger.free_offsets.push(offset),
             }
         }
 
-        damage.into_iter().for_each(|(offset, words)| ledger.replace_damage(offset, words));
         ledger
-    }
-
-    /// Overwrites a record of [`DAMAGE_KIND`], which a rollback must not find again. A file gets
-    /// the mark that 0.7.0 did not have; directories keep theirs until they report the loss.
-    fn replace_damage(&mut self, offset: u64, [kind, ino, ..]: [u64; 4]) {
-        let is_known_file = kind >> 8 & 1 == 0 && ino != 0;
-        let mark = Record::Mark(Mark::Use(InodeId(ino)));
-
-        self.free_offsets.push(offset);
-        if is_known_file && self.get(mark.key()).is_none() {
-            self.insert(mark);
-        } else {
-            self.writes.push_back((offset, [0; RECORD_BYTES]));
-        }
     }
 
     pub fn get(&self, key: Key) -> Option<Record> {

@@ -28,7 +28,6 @@ impl Fs {
         let (core, kernel, translator) = (&self.core, &self.kernel_cache, &self.translator);
         let facts = Facts {
             now,
-            level: core.map().map(|map| map.level),
             has_lease: core.has_lease(now),
             queues_writebacks: kernel.queues_writebacks(),
             is_durable: self.environment.is_durable,
@@ -150,7 +149,6 @@ fn file_facts(core: &MountCore, kernel: &KernelCache, now: Time, ino: InodeId) -
         delegation,
         is_pinned: core.is_write_pinned(ino),
         is_leased: kernel.is_version_known(now, ino),
-        is_under_quota: kernel.is_under_quota(ino),
         may_have_holes: core.may_have_holes(ino),
         has_pages: kernel.may_be_dirty(ino),
         cached_bytes: kernel.cached_bytes(ino),

@@ -15,7 +15,7 @@
 //!
 //! The caller may have stalled while it waited, so it must `ACCEPT` an offer promptly. It then gets
 //! the token, with `LIVE` or `DEAD`, and reports when it is `SERVING`. With `LIVE`, a memfd with
-//! the twins of mapped pages precedes the token. Release 0.6.0 neither sends nor reads it.
+//! the twins of mapped pages precedes the token.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, IoSlice, Read, Write};
@@ -87,7 +87,7 @@ pub(super) struct Header {
     pub socket: String,
     /// See `fuse/node_ids.rs`.
     pub switches: u16,
-    /// A hash of the nodes' addresses as they were given. Empty below protocol level 27.
+    /// A hash of the nodes' addresses as they were given.
     pub nodes: String,
 }
 

@@ -22,6 +22,7 @@ use crossbeam_channel::{Receiver, Sender, after, bounded, never, select, tick, u
 use dfs_client::driver;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::health::{self, Code, Problem, Severity, count};
+use dfs_proto::level::Unsupported;
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -36,7 +37,7 @@ use dfs_runtime::entropy;
 use dfs_runtime::http::server::HttpServer;
 use dfs_runtime::internal::{
     check_discovered, keep_pages_private, log_unreachable_nodes, loopback_warning, resolve_name,
-    unreachable_nodes, user_refusal,
+    unreachable_nodes, user_refusal, version_refusal,
 };
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
@@ -749,6 +750,10 @@ impl MountProcess {
             ),
             Status::SecretMissing if let Some(refusal) = user_refusal(nodes) => {
                 format!("the cluster at {} rejected the mount: {refusal}", tried())
+            }
+            Status::WrongVersion if let Some(refusal) = version_refusal(nodes) => refusal,
+            Status::WrongVersion if let Ok(Some(report)) = self.status() => {
+                format!("the cluster at {} {}", tried(), Unsupported(report.metadata.level))
             }
             // Also suggest `-o secret=`, because `--secret-file` is not available through mount(8)
             // or fstab.

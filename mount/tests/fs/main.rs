@@ -141,7 +141,7 @@ impl World {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OWN,
         };
         self.to_node.push_back(LinkEvent::Up { link, peer });
         let body = Body::Request(Wire::EndSession);

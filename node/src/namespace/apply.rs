@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::{REWRITES_SINCE, XattrRequest};
+use dfs_proto::internal::XattrRequest;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ROOT, SessionId, Timestamp};
-use dfs_proto::wire::internal::open_paths::OPEN_PATHS_SINCE;
 use dfs_proto::wire::namespace::{Op, OpReply};
 
-use super::command::{Command, LogEntry};
+use super::command::{Command, LogEntry, WITHOUT_OPEN_PATHS};
 use super::ops::data::{CopyRange, Purpose, SlotVersion, WriteContext};
 use super::ops::directory::NewInode;
 use super::ops::session::Ending;
@@ -74,7 +73,7 @@ impl Namespace {
             Command::Request { session, number, answered_below, oldest_open_upload, op } => {
                 self.record_progress(*session, answered_below.0, *oldest_open_upload)?;
                 let result = self.request(*session, number.0, op, now);
-                if entry.level >= OPEN_PATHS_SINCE && result.is_ok() {
+                if entry.level != WITHOUT_OPEN_PATHS && result.is_ok() {
                     self.record_open_paths(*session, op);
                 }
                 result
@@ -272,7 +271,7 @@ impl Namespace {
                 let at = SlotVersion { ino: *ino, index: *slot, version: *slot_version };
                 let result = self.compact(session, at, patches, chunks);
                 // The uploads may occupy the memory that full nodes keep for rewrites.
-                if result == Err(Status::Conflict) && self.level() >= REWRITES_SINCE {
+                if result == Err(Status::Conflict) {
                     self.discard_uploads(session, chunks);
                 }
                 result

@@ -10,7 +10,7 @@
 use std::collections::VecDeque;
 
 use dfs_proto::cluster::capacity::{NodeCapacities, capacity};
-use dfs_proto::cluster::map::{ClusterMap, MemberState, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::types::NodeId;
 
 /// Capacity derived from the cluster map. Cached, because most operations check for free space and
@@ -31,10 +31,8 @@ impl Capacity {
     pub fn new(map: &ClusterMap, retired: &VecDeque<NodeId>, previous: u64) -> Capacity {
         let replicas = map.replicas;
         let mut members = map.members.clone();
-        if map.level >= RETIREMENT_SINCE {
-            members.retain(|member| !retired.contains(&member.id));
-            members.iter_mut().for_each(|member| member.state = MemberState::Live);
-        }
+        members.retain(|member| !retired.contains(&member.id));
+        members.iter_mut().for_each(|member| member.state = MemberState::Live);
         let nominal_map = ClusterMap { replicas, members, ..ClusterMap::default() };
         let with_reserve = capacity(map);
         let node_capacities = NodeCapacities::of(map);

@@ -1,8 +1,10 @@
 //! Inputs and outputs of the namespace state machine: log entries with their commands, and the
 //! effects that the node must act on after applying them.
 
+use std::fmt;
+
 use dfs_proto::cluster::map::Member;
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{
@@ -18,9 +20,13 @@ use dfs_proto::wire::namespace::Op;
 use serde::{Deserialize, Serialize};
 
 /// Byte offset of the protocol level in an encoded log entry. The level overwrites the two high
-/// bytes of the timestamp's seconds. Entries of the first protocol level do not store a level, so
-/// there these bytes are 0, or 0xffff for a time before 1970.
+/// bytes of the timestamp's seconds.
 const LEVEL_AT: usize = 6;
+
+/// A leader of 0.8.0 logs a request for write delegations at this level, unless it knows that the
+/// client keeps the rules of `open_paths.rs`. The encoding is that of [`Level::OLDEST`].
+pub(super) const WITHOUT_OPEN_PATHS: Level = Level::new(30);
+const _: () = assert!(Level::OLDEST.number() == 31, "no supported leader logs at level 30");
 
 /// One entry of the replicated log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,8 +36,7 @@ pub struct LogEntry {
     pub time: Timestamp,
     pub command: Command,
     /// The protocol level of the entry's encoding. An entry proposed during a level change may
-    /// follow that change in the log and still use the old level. So does an older client's request
-    /// for write delegations, because the level says which rules their holder keeps.
+    /// follow that change in the log and still use the old level.
     #[serde(skip)]
     pub level: Level,
 }
@@ -41,9 +46,6 @@ impl LogEntry {
     /// exist at the entry's level.
     pub fn encode(&self) -> Result<Vec<u8>, Status> {
         let max = limits::CONTROL_BODY_BYTES_MAX;
-        if self.level == Level::FIRST {
-            return codec::encode(self, max);
-        }
         let mut bytes = self.level.in_cluster(|| codec::encode(self, max))?;
         if self.time.seconds < 0 {
             // Clamp to 1970. The level overwrites the sign, which would move the time millions of
@@ -54,24 +56,23 @@ impl LogEntry {
         Ok(bytes)
     }
 
-    /// Decodes a log entry. A malformed entry becomes a no-op; all nodes decode alike, so they do
-    /// not diverge. Errors: `NotSupported` if the entry's protocol level is above `max_level`, the
-    /// highest that this binary supports.
-    pub fn decode(data: &[u8], max_level: Level) -> Result<LogEntry, Status> {
-        let head = data.get(LEVEL_AT..LEVEL_AT + 2).and_then(|bytes| bytes.try_into().ok());
-        let level = match head.map_or(0, u16::from_le_bytes) {
-            u16::MAX => Level::FIRST,
-            number => Level::new(number),
-        };
-        if level > max_level {
-            return Err(Status::NotSupported);
+    /// Decodes a log entry. `max_level` is the highest level that this node supports.
+    pub fn decode(data: &[u8], max_level: Level) -> Result<LogEntry, Undecodable> {
+        // The Raft library begins each term with such an entry.
+        if data.is_empty() {
+            return Ok(LogEntry::empty());
         }
-        let max = limits::CONTROL_BODY_BYTES_MAX;
-        let decoded = level.in_cluster(|| codec::decode::<LogEntry>(data, max));
-        let Ok(mut entry) = decoded else { return Ok(LogEntry::empty()) };
-        if level > Level::FIRST {
-            entry.time.seconds &= (1 << (8 * LEVEL_AT)) - 1;
+
+        let head =
+            data.get(LEVEL_AT..).and_then(<[u8]>::first_chunk).ok_or(Undecodable::Malformed)?;
+        let level = Level::new(u16::from_le_bytes(*head));
+        if !(WITHOUT_OPEN_PATHS..=max_level).contains(&level) {
+            return Err(Undecodable::Level(level));
         }
+
+        let decode = || codec::decode::<LogEntry>(data, limits::CONTROL_BODY_BYTES_MAX);
+        let mut entry = level.in_cluster(decode).map_err(|_| Undecodable::Malformed)?;
+        entry.time.seconds &= (1 << (8 * LEVEL_AT)) - 1;
         Ok(LogEntry { level, ..entry })
     }
 
@@ -83,7 +84,23 @@ impl LogEntry {
 
     /// A no-op entry.
     pub fn empty() -> LogEntry {
-        LogEntry { time: Timestamp::default(), command: Command::Noop, level: Level::FIRST }
+        LogEntry { time: Timestamp::default(), command: Command::Noop, level: Level::OLDEST }
+    }
+}
+
+/// Why a log entry cannot be decoded. Skipping it would lose a change that other nodes may apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Undecodable {
+    Level(Level),
+    Malformed,
+}
+
+impl fmt::Display for Undecodable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Undecodable::Level(level) => Unsupported(*level).fmt(f),
+            Undecodable::Malformed => f.write_str("is malformed"),
+        }
     }
 }
 
@@ -261,34 +278,31 @@ mod tests {
     #[test]
     fn encoding_preserves_protocol_level() {
         let time = Timestamp { seconds: 1_800_000_000, nanos: 7 };
-        let raise = Raise { level: Level::new(13), epoch: Epoch(5) };
+        let raise = Raise { level: Level::OWN, epoch: Epoch(5) };
         let raise = Command::Raise(raise);
-        let entry = LogEntry { time, command: raise.clone(), level: Level::new(13) };
+        let entry = LogEntry { time, command: raise, level: Level::OWN };
         assert_eq!(LogEntry::decode(&entry.encode().unwrap(), Level::OWN), Ok(entry.clone()));
         let before = LogEntry { time: Timestamp { seconds: -5, nanos: 7 }, ..entry };
         let decoded = LogEntry::decode(&before.encode().unwrap(), Level::OWN).unwrap();
         assert_eq!(decoded.time, Timestamp { seconds: 0, nanos: 7 });
-        let early = LogEntry { time, command: raise, level: Level::FIRST };
-        assert_eq!(early.encode(), Err(Status::NotSupported));
-        for seconds in [0, time.seconds, -1, i64::from(i32::MIN)] {
-            let time = Timestamp { seconds, nanos: 0 };
-            let entry = LogEntry { time, ..LogEntry::empty() };
-            let bytes = entry.encode().unwrap();
-            assert_eq!(
-                codec::encode(&entry, 100).as_ref(),
-                Ok(&bytes),
-                "an entry of the first protocol level does not store its level"
-            );
-            assert_eq!(LogEntry::decode(&bytes, Level::OWN), Ok(entry));
-        }
     }
 
     #[test]
-    fn decode_rejects_newer_level() {
-        let mut bytes = LogEntry::empty().encode().unwrap();
-        bytes[LEVEL_AT..][..2].copy_from_slice(&(Level::OWN.number() + 1).to_le_bytes());
-        assert_eq!(LogEntry::decode(&bytes, Level::OWN), Err(Status::NotSupported));
-        assert_eq!(LogEntry::decode(b"bad", Level::OWN), Ok(LogEntry::empty()));
+    fn only_an_empty_entry_becomes_a_no_op() {
+        let at_level = |level: Level| LogEntry { level, ..LogEntry::empty() }.encode().unwrap();
+        let decode = |bytes: &[u8]| LogEntry::decode(bytes, Level::OWN).map(|entry| entry.level);
+
+        for level in [WITHOUT_OPEN_PATHS, Level::OLDEST, Level::OWN] {
+            assert_eq!(decode(&at_level(level)), Ok(level));
+        }
+        for level in [0, 12, 29, Level::OWN.number() + 1, u16::MAX].map(Level::new) {
+            assert_eq!(decode(&at_level(level)), Err(Undecodable::Level(level)));
+        }
+
+        let valid = at_level(Level::OWN);
+        for bytes in [b"bad", &valid[..valid.len() - 1], &[&valid[..], b"x"].concat()] {
+            assert_eq!(decode(bytes), Err(Undecodable::Malformed));
+        }
         assert_eq!(LogEntry::decode(&[], Level::OWN), Ok(LogEntry::empty()));
     }
 }

@@ -5,10 +5,9 @@
 //! add metadata. Each [`Purpose`] therefore has a higher limit than the one before it.
 
 use dfs_proto::cluster::capacity::overwrite_headroom;
-use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::status::Status;
 
-use super::state::{HEADROOM_SINCE, Namespace};
+use super::state::Namespace;
 
 /// Why metadata has to grow.
 #[derive(Clone, Copy, Debug)]
@@ -26,18 +25,11 @@ impl Namespace {
     /// The size of the metadata up to which locks are granted. It is above the limits for files,
     /// because reading a database or starting a cleanup takes a lock.
     pub(super) fn lock_limit(&self) -> u64 {
-        if self.level() < REWRITES_SINCE {
-            // Clients do not retry `NoLocks`, so ignore pressure that is about to pass.
-            return self.reported_metadata_limit();
-        }
         self.change_limit().saturating_add(self.limits().namespace_bytes_max / 8)
     }
 
     /// Checks that metadata may grow by `growth` bytes. Errors: `NoSpace`.
     pub(super) fn check_headroom(&self, purpose: Purpose, growth: u64) -> Result<(), Status> {
-        if self.level() < HEADROOM_SINCE {
-            return self.check_change_limit();
-        }
         let bytes = self.usage().namespace_bytes + growth;
         let limit = self.metadata_limit();
         // Allow a margin even if the cluster has no repair reserve. It is at most 1/256 of the
@@ -45,8 +37,7 @@ impl Namespace {
         let margin = overwrite_headroom(self.capacity()) / 4;
         let reserve = || self.capacity.repair_reserve(bytes) / 2;
         let capacity = self.capacity();
-        let headroom =
-            if self.level() >= REWRITES_SINCE { overwrite_headroom(capacity) } else { 0 };
+        let headroom = overwrite_headroom(capacity);
         let beyond = |overdraft| capacity.saturating_add(overdraft);
         let (bytes_max, needed_max) = match purpose {
             Purpose::Change if !self.is_restoring() => (limit, capacity - headroom),

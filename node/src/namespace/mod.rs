@@ -38,15 +38,13 @@ pub(crate) mod tests;
 pub(crate) use breakdown::{BreakdownScan, Holder};
 pub(crate) use command::{Shutdown, ShutdownStep};
 pub(crate) use ops::locks::owner_of;
-pub(crate) use ops::suspension::{SUSPENDED, SUSPENSION_SINCE};
+pub(crate) use ops::suspension::SUSPENDED;
 pub(crate) use pressure::can_be_under_pressure;
 pub(crate) use quarantine::WorkItem;
 pub(crate) use state::Discarded;
-pub(crate) use tables::ALL_PACKED_SINCE;
 pub(crate) use waste::WasteScan;
 
-pub use command::{Command, Effect, LogEntry, Raise, SpaceLimits};
-pub(crate) use ops::holders::ANY_SECOND_ZONE_SINCE;
+pub use command::{Command, Effect, LogEntry, Raise, SpaceLimits, Undecodable};
 pub use ops::holders::{PlacedChunk, count_replicas};
 pub use ops::inode_allocator::{LastInodes, SessionInodeNumbers};
 pub use snapshot::SnapshotLoader;

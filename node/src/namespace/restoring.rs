@@ -5,7 +5,6 @@
 //! therefore gets the highest limits that any other operation has. So does a saver that puts lost
 //! chunks back: they are still charged, and it only needs room for a scratch file's metadata.
 
-use dfs_proto::level::Level;
 use dfs_proto::types::{InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::internal::saves;
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
@@ -13,7 +12,6 @@ use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
 use super::state::Namespace;
 use super::tables::Inode;
 
-const RESTORE_RULES_SINCE: Level = Level::new(27);
 /// The directory in which `dfs restore` builds the tree.
 const STAGING_NAME: &str = saves::RESTORE_DIRECTORY;
 /// The directory that a saver creates and locks while it puts lost chunks back.
@@ -31,16 +29,12 @@ impl Namespace {
                 (root.entries == 1).then(|| self.store.entry(ROOT, STAGING_NAME.as_bytes()))??;
             Some(self.store.directory(staging.ino)?.uid == 0)
         };
-        self.level() >= RESTORE_RULES_SINCE
-            && (self.is_healing || self.saves().is_closed || is_by_hand() == Some(true))
+        self.is_healing || self.saves().is_closed || is_by_hand() == Some(true)
     }
 
     /// Whether the request creates the directory for healing, or its session has locked that.
     pub(super) fn is_part_of_healing(&self, session: SessionId, op: &Op) -> bool {
-        if self.level() < RESTORE_RULES_SINCE
-            || self.saves().savers.is_empty()
-            || self.session(session).is_none_or(|it| it.is_caching)
-        {
+        if self.saves().savers.is_empty() || self.session(session).is_none_or(|it| it.is_caching) {
             return false;
         }
         match (self.store.entry(ROOT, HEALING_NAME.as_bytes()), op) {

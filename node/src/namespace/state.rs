@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::cluster::map::{ClusterMap, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::cluster::placement::PlacementTable;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::level::Level;
@@ -24,26 +24,19 @@ use super::access_updates::RecentUpdates;
 use super::capacity::Capacity;
 use super::command::{Command, Effect, Shutdown, SpaceLimits};
 use super::quarantine::Quarantine;
-use super::tables::{
-    ALL_PACKED_SINCE, Digest, DigestKind, File, Inode, MountRisks, NamedEntry, Store, Usage,
-};
+use super::tables::{Digest, DigestKind, File, Inode, MountRisks, NamedEntry, Store, Usage};
 use crate::dense_map::Pass;
 
 /// Maximum number of changed chunks tracked during `dfs fsck`. On overflow, the list is dropped and
 /// fsck has to recount the references.
 const CHANGED_REFERENCES_MAX: usize = 1 << 16;
 
-/// Metadata bytes that one more inode typically needs, before and from `ALL_PACKED_SINCE`. Used to
-/// estimate how many more inodes fit.
-const INODE_BYTES_TYPICAL: u64 = 512;
-const PACKED_INODE_BYTES_TYPICAL: u64 = 384;
+/// Metadata bytes that one more inode typically needs. Used to estimate how many more inodes fit.
+const INODE_BYTES_TYPICAL: u64 = 384;
 
 /// Maximum lead of a client's timestamp over cluster time. A client that synchronized its clock in
 /// a recent lease renewal is never this far ahead.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
-/// From this protocol level on, the memory limits in `headroom.rs` apply to copy-on-write in forks
-/// and to cached subtree totals.
-pub(super) const HEADROOM_SINCE: Level = Level::new(24);
 
 /// The replicated state outside the tables. It is small, and forms one row of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -279,9 +272,7 @@ impl Namespace {
     /// Called when the cluster map has changed.
     pub(super) fn update_capacity(&mut self) {
         self.capacity = self.header.capacity();
-        if self.level() >= RETIREMENT_SINCE {
-            self.header.nominal_capacity = self.capacity.nominal;
-        }
+        self.header.nominal_capacity = self.capacity.nominal;
     }
 
     /// Used capacity. Includes metadata, which shares the nodes' memory with chunks.
@@ -323,16 +314,13 @@ impl Namespace {
         let used = self.used();
         let headroom = dfs_proto::cluster::capacity::overwrite_headroom(capacity);
         // At the metadata limit, no new data can be written.
-        let is_full = namespace_free == 0 && self.level() >= HEADROOM_SINCE;
-        let free = if is_full { 0 } else { capacity.saturating_sub(used + headroom) };
-        let is_packed = self.level() >= ALL_PACKED_SINCE;
-        let inode_bytes = if is_packed { PACKED_INODE_BYTES_TYPICAL } else { INODE_BYTES_TYPICAL };
+        let free = if namespace_free == 0 { 0 } else { capacity.saturating_sub(used + headroom) };
         Space {
             capacity: capacity.max(used),
             used,
             available: dfs_proto::cluster::capacity::file_space(free),
             inodes: usage.inodes,
-            inodes_available: namespace_free / inode_bytes,
+            inodes_available: namespace_free / INODE_BYTES_TYPICAL,
         }
     }
 
@@ -354,7 +342,7 @@ impl Namespace {
     /// Whether an entry may set cluster time back, to correct a wrong clock on the first leader.
     /// Allowed only while the file system is empty.
     pub fn may_set_time_back(&self) -> bool {
-        self.level() >= Level::new(16) && self.usage().inodes <= 1
+        self.usage().inodes <= 1
     }
 
     /// Returns the client's timestamp, or cluster time if the timestamp is more than `AHEAD_MAX`
@@ -364,7 +352,7 @@ impl Namespace {
     /// backwards. Later writes would then leave the mtime unchanged, and tools that compare times
     /// would miss those writes.
     pub(super) fn clamp_client_time(&self, at: Timestamp) -> Timestamp {
-        let is_ahead = self.level() >= Level::new(16) && at > self.header.time.after(AHEAD_MAX);
+        let is_ahead = at > self.header.time.after(AHEAD_MAX);
         if is_ahead { self.header.time } else { at }
     }
 
@@ -376,9 +364,7 @@ impl Namespace {
     /// How much memory the namespace and its chunks use.
     pub fn usage(&self) -> Usage {
         let mut usage = self.store.undiscounted_usage();
-        if self.level() >= ALL_PACKED_SINCE {
-            usage.namespace_bytes -= self.store.discount();
-        }
+        usage.namespace_bytes -= self.store.discount();
         usage
     }
 
@@ -521,11 +507,11 @@ impl Namespace {
 
     /// The limit for changes to existing files. Such changes need a bound too: a few hundred
     /// one-byte holes take more memory than a small file, so one client could otherwise exhaust the
-    /// memory of every metadata node. It is three quarters of a node where the metadata limit is
-    /// half of one, and half of a node where that is a quarter.
+    /// memory of every metadata node. It is three quarters of a node, since the metadata limit is
+    /// half of one.
     pub(super) fn change_limit(&self) -> u64 {
         let limit = self.header.limits.namespace_bytes_max;
-        limit.saturating_add(if self.level() >= ALL_PACKED_SINCE { limit / 2 } else { limit })
+        limit.saturating_add(limit / 2)
     }
 
     /// Checks [`Self::change_limit`]. Errors: `NoSpace`.

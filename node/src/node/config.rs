@@ -21,9 +21,6 @@ const _: () = assert!(
         && HEARTBEAT_LATE_DATA_NODE.as_millis() < limits::NODE_PAUSE_MIN.as_millis()
 );
 
-/// First protocol level with `Command::Shutdown` and `Command::PauseDrain`.
-pub(crate) const LOGGED_SHUTDOWN_SINCE: Level = Level::new(26);
-
 /// How long a cluster whose members have all been signalled waits for a new or restarted node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Linger {

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::internal::MachineKey;
 use dfs_proto::internal::SharingBug;
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
 use dfs_proto::status::Status;
@@ -166,7 +167,7 @@ impl Node {
                 if self.io.leader_link == Some(link)
                     && let Some(group) = &mut self.metadata.group
                 {
-                    group.on_leader_link_closed(self.io.now, self.metadata.namespace.level());
+                    group.on_leader_link_closed(self.io.now);
                 }
             }
             LinkEvent::Received { link, frame } => self.on_frame(link, frame),
@@ -262,12 +263,11 @@ impl Node {
         self.metadata.namespace.chunks_on(self.io.id)
     }
 
-    /// Called when a node on `host` tried to reach an earlier incarnation (a previous node ID) at
-    /// this node's address.
-    pub fn on_stale_dial(&mut self, now: Time, host: String) {
+    /// Called when the driver has refused the node at `peer` because of its protocol level.
+    pub fn on_outdated_node(&mut self, now: Time, peer: &str, level: Level) {
         self.set_time(now, self.io.wall);
-        if let Some(member) = self.formation.on_stale_dial(&self.io, host) {
-            self.claim_sender.ask_older_node(now, member);
+        if self.io.cluster.0 == 0 && self.formation.forms_clusters() {
+            self.formation.on_outdated_node(now, peer, level);
         }
     }
 
@@ -516,7 +516,7 @@ impl Node {
                 io.request(leader, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
             }
         }
-        self.storage.finish_iteration(io, metadata);
+        self.storage.finish_iteration(io);
         self.storage.report_to_leader(io, metadata);
         let Storage { repair, chunks, .. } = &mut self.storage;
         repair.advance(io, metadata, chunks);

@@ -26,11 +26,10 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::activity::{ClientActivity, Operation};
 use dfs_proto::wire::fsck::Upload;
-use dfs_proto::wire::internal::patience::{PATIENCE_SINCE, WAIT_NOTICE};
-use dfs_proto::wire::internal::{PROGRESS_NOTICE, RECALL_PROGRESS_SINCE};
+use dfs_proto::wire::internal::PROGRESS_NOTICE;
+use dfs_proto::wire::internal::patience::WAIT_NOTICE;
 use dfs_proto::wire::message::{
-    Body, Failure, HeldReplica, LEADER_ANNOUNCED_SINCE, Notice, RaftKind, RaftMessage, Request,
-    Response,
+    Body, Failure, HeldReplica, Notice, RaftKind, RaftMessage, Request, Response,
 };
 
 use super::absent_clients::AbsentClients;
@@ -470,19 +469,9 @@ impl Io {
         self.incoming.contains_key(&link)
     }
 
-    /// The protocol level of the peer that opened the link, or the first level once it is closed.
+    /// The protocol level of the peer that opened the link, or the oldest once it is closed.
     pub fn level_of(&self, link: LinkId) -> Level {
-        self.incoming.get(&link).map_or(Level::FIRST, |incoming| incoming.peer.level)
-    }
-
-    /// The level of the link that carries the session's notices, or the first if there is none.
-    pub fn session_level(&self, session: SessionId) -> Level {
-        self.connected_level(session).unwrap_or(Level::FIRST)
-    }
-
-    /// The level of the link that carries the session's notices.
-    pub fn connected_level(&self, session: SessionId) -> Option<Level> {
-        Some(self.level_of(self.session_links.get(&session)?.link?))
+        self.incoming.get(&link).map_or(Level::OLDEST, |incoming| incoming.peer.level)
     }
 
     /// The host that has opened the link, or `None` once the link is closed.
@@ -640,19 +629,13 @@ impl Io {
         }
     }
 
-    /// Sends a [`PROGRESS_NOTICE`], if the client knows it.
+    /// Sends a [`PROGRESS_NOTICE`].
     pub(crate) fn report_recall_progress(&mut self, session: SessionId, term: Term) {
-        let link = self.session_links.get(&session).and_then(|session_link| session_link.link);
-        if let Some(link) = link.filter(|link| self.level_of(*link) >= RECALL_PROGRESS_SINCE) {
-            self.send_notice(
-                link,
-                Notice::Recall { term, number: PROGRESS_NOTICE, items: Vec::new() },
-            );
-        }
+        let notice = Notice::Recall { term, number: PROGRESS_NOTICE, items: Vec::new() };
+        self.notify_session(session, notice);
     }
 
-    /// Keeps the session's calls from timing out while they wait for a silent client. Clients that
-    /// do not know [`WAIT_NOTICE`] are told of progress instead.
+    /// Keeps the session's calls from timing out while they wait for a silent client.
     pub fn ask_to_wait(&mut self, session: SessionId) {
         let Some(session_link) = self.session_links.get_mut(&session) else { return };
         if self.now < session_link.next_wait_notice {
@@ -661,12 +644,8 @@ impl Io {
         session_link.next_wait_notice = self.now + limits::ATTEMPT_TIMEOUT;
 
         let term = self.announced;
-        if self.session_level(session) >= PATIENCE_SINCE {
-            let notice = Notice::Recall { term, number: WAIT_NOTICE, items: Vec::new() };
-            self.notify_session(session, notice);
-        } else {
-            self.report_recall_progress(session, term);
-        }
+        let notice = Notice::Recall { term, number: WAIT_NOTICE, items: Vec::new() };
+        self.notify_session(session, notice);
     }
 
     /// Sends a best-effort notice over all control links of a session.
@@ -678,10 +657,10 @@ impl Io {
     /// Announces the leader to clients, once per term. If the previous leader lost power, clients
     /// would otherwise notice only after a timeout.
     pub fn announce_leader(&mut self, leader: NodeId, term: Term) {
-        if term > self.announced && self.config.level >= LEADER_ANNOUNCED_SINCE {
+        if term > self.announced {
             self.announced = term;
             let notice = Notice::Leader { leader, term };
-            let links = self.client_links(None, |peer| peer.level >= LEADER_ANNOUNCED_SINCE);
+            let links = self.client_links(None, |_| true);
             for link in links.collect::<Vec<_>>() {
                 self.send_notice(link, notice.clone());
             }
@@ -755,7 +734,7 @@ mod tests {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OLDEST,
         };
         let [slow, broken, new] = [1, 2, 3].map(LinkId);
         assert_eq!(io.on_incoming_up(slow, peer), Some(session));

@@ -38,7 +38,6 @@ pub struct Saver {
     scrub_at: Time,
     /// When the first of the current run of attempts to heal has failed.
     unhealed_since: Option<Time>,
-    has_met_old_leader: bool,
 }
 
 impl Saver {
@@ -67,13 +66,6 @@ impl Saver {
 
     pub(crate) fn on_order(&mut self, order: Option<Order>) {
         self.order = order.filter(|_| self.running.is_none());
-    }
-
-    /// Called when the leader's release has no automatic saves, so that its status cannot warn.
-    pub(crate) fn on_old_leader(&mut self) {
-        if !std::mem::replace(&mut self.has_met_old_leader, true) {
-            tracing::warn!("nothing is saved or restored until all nodes run this release");
-        }
     }
 
     /// Called at a stop signal. The machine may lose power before the final save, so save now too.

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use ::raft::StateRole;
 use ::raft::eraftpb::Message;
-use dfs_proto::level::Level;
 use dfs_proto::time::Time;
 use dfs_proto::wire::message::RaftKind;
 
@@ -26,12 +25,6 @@ use super::RaftGroup;
 use super::leader_lease::PROMISE_PERCENT;
 use super::state::FailureDetector;
 
-/// Leaders below this protocol level rely on their followers to reject candidates for a whole
-/// election timeout.
-const EARLY_ELECTIONS_SINCE: Level = Level::new(18);
-/// The protocol level from which a leader's silence alone can trigger an early election. Older
-/// followers would reject the early pre-vote.
-const ELECTION_ON_SILENCE_SINCE: Level = Level::new(19);
 /// The hold-off after a leader change.
 const NEW_LEADER_HOLD_OFF: Duration = Duration::from_secs(5);
 /// A leader counts as late after this much silence, which is more than one lost packet explains.
@@ -42,18 +35,18 @@ const LATE_LEADER_HOLD_OFF: Duration = Duration::from_secs(60);
 const ALL_SUSPECT_AFTER: Duration = Duration::from_millis(20);
 
 impl FailureDetector {
-    /// Called for each message from the leader. `is_direct` means that it was not relayed.
-    pub fn end_silence(&mut self, is_direct: bool) {
+    /// Called for each message from the leader.
+    pub fn end_silence(&mut self) {
         (self.suspected_at, self.campaign_at) = (None, None);
-        self.is_link_closed &= !is_direct;
+        self.is_link_closed = false;
     }
 }
 
 impl RaftGroup {
     /// Called when the link that carried the leader's messages closes.
-    pub fn on_leader_link_closed(&mut self, now: Time, cluster: Level) {
+    pub fn on_leader_link_closed(&mut self, now: Time) {
         self.advance(now);
-        if cluster >= EARLY_ELECTIONS_SINCE && self.follows() {
+        if self.follows() {
             (self.detector.is_link_closed, self.detector.gap_extends_hold_off) = (true, false);
             if self.detector.suspected_at.is_some() {
                 self.schedule_campaign(self.now + ALL_SUSPECT_AFTER);
@@ -62,7 +55,7 @@ impl RaftGroup {
     }
 
     /// Called after a message from the leader was received.
-    pub fn on_leader_heard(&mut self, cluster: Level) {
+    pub fn on_leader_heard(&mut self) {
         let now = self.now;
         let term = self.node.raft.term;
         let detector = &mut self.detector;
@@ -76,13 +69,12 @@ impl RaftGroup {
             tracing::debug!(silence = ?now.since(last), "the leader was late");
             detector.hold_off_until = now + LATE_LEADER_HOLD_OFF;
         }
-        detector.may_elect_on_silence = cluster >= ELECTION_ON_SILENCE_SINCE;
     }
 
     /// When to call [`RaftGroup::watch_leader`] next.
     pub(super) fn next_watch(&self) -> Time {
         match self.detector.suspected_at {
-            _ if !self.may_elect_early() => Time::NEVER,
+            _ if !self.follows() => Time::NEVER,
             None => self.promised_until(),
             Some(_) => self.detector.campaign_at.unwrap_or(Time::NEVER),
         }
@@ -123,7 +115,7 @@ impl RaftGroup {
             self.detector.is_link_closed || self.now >= suspected_at + self.settings.tick / 2
         };
         let may_vote_early = matches!(kind, RaftKind::PreVote | RaftKind::Vote)
-            && self.may_elect_early()
+            && self.follows()
             && self.detector.suspected_at.is_some_and(is_suspected);
         if !may_vote_early {
             return self.node.step(message);
@@ -178,10 +170,6 @@ impl RaftGroup {
 
     fn follows(&self) -> bool {
         self.node.raft.state == StateRole::Follower && self.leader().is_some()
-    }
-
-    fn may_elect_early(&self) -> bool {
-        self.follows() && (self.detector.may_elect_on_silence || self.detector.is_link_closed)
     }
 
     /// The leader relies on this node to support no candidate before this time.

@@ -28,7 +28,7 @@ pub(super) const LEASE_PERCENT: u32 = 150;
 /// How long a follower rejects candidates after a message of its leader, in the same unit.
 pub(super) const PROMISE_PERCENT: u32 = 200;
 
-// All releases from protocol level 18 on depend on these bounds: a leader serves reads for at most
+// All releases depend on these bounds: a leader serves reads for at most
 // 300 ms after a stamp, and a follower rejects candidates for at least 400 ms.
 const _: () = assert!(limits::HEARTBEAT_INTERVAL.as_millis() * LEASE_PERCENT as u128 <= 300 * 100);
 const _: () =

@@ -20,7 +20,6 @@ mod halt;
 mod leader_lease;
 mod log;
 mod progress;
-mod relay;
 mod retention;
 mod settings;
 mod state;
@@ -38,7 +37,7 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{NodeId, Term};
-use dfs_proto::wire::message::{RaftKind, RaftMessage, Relay};
+use dfs_proto::wire::message::{RaftKind, RaftMessage};
 
 pub use convert::Configuration;
 use leader_lease::LeaderLease;
@@ -284,16 +283,13 @@ impl RaftGroup {
         // leader lease relies on that timer running in full. Ticks delivered after the message
         // would shorten the timeout.
         self.advance(now);
-        let from = self.origin(from, &message)?;
         check::check(&self.node.raft, &self.configuration, from, &message)?;
         if message.kind == RaftKind::Append && self.is_stuck() {
             return Err(Status::Busy);
         }
         let RaftMessage { kind, term, sent, echo, reject: rejected, .. } = message;
-        let relay = message.relay.clone();
         self.note_term_leader();
         self.note_leader_halt(&message);
-        let forwarded = self.messages_to_relay(&message);
         if kind == RaftKind::VoteResponse && !rejected {
             let heard = now - Duration::from_millis(message.silent_ms);
             self.voters_leader_contact = self.voters_leader_contact.max(heard);
@@ -302,18 +298,13 @@ impl RaftGroup {
         let raft = &self.node.raft;
         let is_from_leader = matches!(kind, RaftKind::Append | RaftKind::Heartbeat)
             && (raft.leader_id, raft.term) == (from.0, term);
-        // A `Gathered` message was delayed and relayed by a follower of an older release (see
-        // `relay`), so it does not show that the leader is still alive.
-        if is_from_leader && !matches!(relay, Relay::Gathered) {
+        if is_from_leader {
             // Record the send time before `drain_library` creates the answer, which echoes it.
             self.leader_lease.on_leader(term, from, sent);
             self.leader_contact = self.now;
-            self.detector.end_silence(relay != Relay::Passed);
+            self.detector.end_silence();
         }
         self.drain_library();
-        if is_from_leader {
-            self.outputs.extend(forwarded);
-        }
         if self.is_leader() && self.node.raft.term == term && self.configuration.contains(from) {
             self.leader_lease.on_follower(now, from, echo);
             if kind == RaftKind::AppendResponse && rejected {

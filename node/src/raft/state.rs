@@ -34,9 +34,6 @@ pub(super) struct Batch {
 pub(super) struct FailureDetector {
     /// The leader's term, and when its last message arrived.
     pub heard: (u64, Time),
-    /// Whether the cluster's protocol level permits an early election when the leader is merely
-    /// silent, with its connection still open.
-    pub may_elect_on_silence: bool,
     /// Until this time, silence alone does not trigger an early campaign.
     pub hold_off_until: Time,
     /// Whether to treat a long silence during a leader change as a sign of overload, and extend

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -283,7 +282,7 @@ impl World {
                     let is_append = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
                     let is_from_leader = self.group(to).leader() == Some(from);
                     if is_append && refused.is_none() && is_from_leader {
-                        self.group(to).on_leader_heard(Level::OWN);
+                        self.group(to).on_leader_heard();
                     }
                     self.drain(to);
                 }
@@ -475,7 +474,7 @@ impl World {
         let ids = self.members.keys().copied().collect::<Vec<_>>();
         for id in ids {
             if self.is_running(id) {
-                self.group(id).on_leader_link_closed(now, Level::OWN);
+                self.group(id).on_leader_link_closed(now);
                 self.drain(id);
             }
         }

@@ -42,7 +42,7 @@ use super::balance::PlannedMoves;
 use super::overdue::Overdue;
 use super::risks::{Risks, is_colocated, is_unavailable, may_colocate};
 use super::shedding::Shedding;
-use crate::namespace::{ANY_SECOND_ZONE_SINCE, Namespace, PlacedChunk, count_replicas};
+use crate::namespace::{Namespace, PlacedChunk, count_replicas};
 
 /// Pause after each scan step, to limit CPU use. The first scan after a cluster map change stops
 /// pausing once it finds an under-replicated chunk. Other work still runs between steps.
@@ -656,7 +656,7 @@ pub(super) fn plan_chunk(
     let mut targets = order.iter().take(needed);
     let surplus = chunk.holders.iter().filter(|&&holder| map.is_live(holder)).count() > needed;
     if chunk.sole_zone(map).is_some() {
-        let candidates = if map.level >= ANY_SECOND_ZONE_SINCE { order.len() } else { needed };
+        let candidates = order.len();
         let mut candidates = order.iter().take(candidates);
         if let Some(node) = candidates.find(|&&node| chunk.gains_zone_on(map, node) && fits(node)) {
             backlog.misplaced += 1;

@@ -7,7 +7,6 @@ use super::*;
 
 const LISTED: [u16; 3] = [1, 2, 3];
 const JOINED: [u16; 2] = [4, 5];
-const BEFORE_CLAIMS: Level = Level::new(24);
 /// Longer than any claim or relayed claim stays in effect.
 const A_WHILE: Duration = Duration::from_secs(15);
 
@@ -71,7 +70,7 @@ fn until_reunited(world: &mut World) {
 fn restarted_nodes_form_no_cluster() {
     let lists: [&[u16]; 4] = [&LISTED, &[1], &[2, 3], &[3, 6, 7]];
     for (seed, list) in (1..).zip(lists) {
-        for level in [BEFORE_CLAIMS, Level::OWN] {
+        for level in [Level::OLDEST, Level::OWN] {
             let mut world = without_listed(World { level, ..World::new(seed) });
             let cluster = world.node(4).map().cluster;
             world.level = Level::OWN;
@@ -92,7 +91,7 @@ fn node_rejoins_although_its_seeds_are_gone() {
 
 #[test]
 fn empty_cluster_yields_when_network_comes_up() {
-    for level in [BEFORE_CLAIMS, Level::OWN] {
+    for level in [Level::OLDEST, Level::OWN] {
         let mut world = without_listed(World { level, ..World::new(6) });
         (world.level, world.metadata_nodes) = (Level::OWN, 3);
         form_second_cluster(&mut world);
@@ -101,23 +100,6 @@ fn empty_cluster_yields_when_network_comes_up() {
         world.run_until("the data node", World::all_ready);
         world.cut_off(&[]);
         until_reunited(&mut world);
-    }
-}
-
-#[test]
-fn node_does_not_return_to_the_empty_cluster_it_left() {
-    let mut world = without_listed(World::new(13));
-    drain::leave(&mut world, 5);
-    world.run_until("the node exits", |world| world.nodes.len() == 1);
-    // Node 1 hears of the claim neither directly nor through a relay.
-    (world.partition, world.level) = (Some((1, 4)), BEFORE_CLAIMS);
-    world.start(1, Start::Bootstrap { replicas: 2 });
-    world.level = Level::OWN;
-    world.join(5, &[1]);
-    for expected in [world.node(1).map().cluster, ClusterId(0), world.node(4).map().cluster] {
-        let before = world.node(5).map().cluster;
-        world.run_until("a change", |world| world.node(5).map().cluster != before);
-        assert_eq!(world.node(5).map().cluster, expected);
     }
 }
 
@@ -185,7 +167,7 @@ fn two_clusters_with_files_report_conflict_until_one_is_shut_down() {
 #[test]
 fn conflict_with_older_release_is_reported() {
     let mut world = without_listed(World::new(10));
-    world.level = BEFORE_CLAIMS;
+    world.level = Level::OLDEST;
     form_second_cluster(&mut world);
     assert!(create_in_second_cluster(&mut world));
     world.cut_off(&[]);
@@ -336,21 +318,20 @@ fn retired_nodes_rejoin_with_their_old_lists() {
     }
 }
 
-/// Raft keeps dialing a dead voter, even a retired one. The oldest releases do nothing else.
+/// A cluster of a release that is too old cannot claim its addresses, but it keeps dialing them.
 #[test]
-fn only_a_dial_from_an_older_release_counts_as_a_claim() {
-    for level in [Level::new(22), Level::OWN] {
-        let mut world = grown_cluster(World { level, ..World::new(33) });
-        world.level = Level::OWN;
-        // The node looks for the dialer at its own port, which here leads to node 1.
-        let advertised = dfs_proto::types::Address::Tcp { host: "reused".into(), port: 1 };
-        world.start_with(6, advertised, Start::Bootstrap { replicas: 2 }, Node::new_or_rejoining);
-        for _ in 0..30 {
-            let now = world.now;
-            world.node_mut(6).on_stale_dial(now, "n".into());
-            world.drain(6);
-            world.run(Duration::from_millis(500));
-        }
-        assert_eq!(world.node(6).is_ready(), level == Level::OWN);
+fn no_cluster_is_formed_while_an_outdated_node_dials() {
+    let mut world = World::new(33);
+    world.start_with(1, address(1), Start::Bootstrap { replicas: 2 }, Node::new_or_rejoining);
+
+    for _ in 0..30 {
+        let now = world.now;
+        world.node_mut(1).on_outdated_node(now, "old-host", Level::new(30));
+        world.drain(1);
+        world.run(Duration::from_millis(500));
     }
+    let why = world.node(1).report().why_degraded.unwrap();
+    assert!(why.contains("old-host") && why.contains("level 30") && why.contains("0.8.0"), "{why}");
+
+    world.run_until("a cluster, once that node is gone", World::all_ready);
 }

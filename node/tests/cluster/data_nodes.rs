@@ -220,10 +220,6 @@ fn demoted_node_needs_new_id_to_vote() {
         (1..=4).find(|&port| !voters.contains(&world.node(port).id())).unwrap()
     };
     let standby = standby(&world);
-    assert!(
-        world.node(standby).namespace().applied() > 0,
-        "the standby must keep the namespace until the protocol level is raised"
-    );
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     let old = world.node(standby).id();
     let other = 1 + standby % 4;

@@ -33,7 +33,7 @@ pub(super) fn upgraded_world(seed: u64) -> World {
 #[test]
 fn level_rises_after_last_old_node_leaves() {
     let mut world = World::new(300);
-    world.level = Level::FIRST;
+    world.level = Level::OLDEST;
     world.start(1, Start::Bootstrap { replicas: 2 });
     [2, 3].into_iter().for_each(|port| world.join(port, &[1]));
     world.run_until("three old nodes", |world| world.all_ready() && has_voters(world, 3));
@@ -41,7 +41,7 @@ fn level_rises_after_last_old_node_leaves() {
     let ino = world.create("kept", false);
     world.level = Level::OWN;
     for port in [2, 3, 1] {
-        assert_eq!(level(&world, port), Level::FIRST);
+        assert_eq!(level(&world, port), Level::OLDEST);
         world.kill(port);
         world.join(port, &[1, 2, 3]);
         world.run_until("the node rejoins", |world| world.all_ready() && has_voters(world, 3));
@@ -49,7 +49,7 @@ fn level_rises_after_last_old_node_leaves() {
     world.run_until("a higher level", |world| (1..=3).all(|port| level(world, port) == Level::OWN));
     assert_eq!(world.lookup("kept"), Ok(ino));
     // An old release can no longer join, and its attempts do no harm.
-    world.level = Level::FIRST;
+    world.level = Level::OLDEST;
     world.join(4, &[1]);
     world.run(Duration::from_secs(5));
     assert!(!world.node(4).is_ready());
@@ -68,7 +68,7 @@ fn old_node_can_restart_during_upgrade() {
     for old in 1..=3 {
         let mut world = World::new(310 + u64::from(old));
         for port in 1..=3 {
-            start(&mut world, port, if port == old { Level::FIRST } else { Level::OWN });
+            start(&mut world, port, if port == old { Level::OLDEST } else { Level::OWN });
         }
         world.run_until("three nodes", |world| world.all_ready() && has_voters(world, 3));
         world.call(Request::OpenSession { is_caching: false }).unwrap();
@@ -77,7 +77,7 @@ fn old_node_can_restart_during_upgrade() {
         world.drain(old);
         world.run_until("the node exits", |world| !world.nodes.contains_key(&old));
         world.run(Duration::from_secs(50));
-        start(&mut world, old, Level::FIRST);
+        start(&mut world, old, Level::OLDEST);
         world.run_until("the node rejoins", |world| world.all_ready() && has_voters(world, 3));
     }
 }

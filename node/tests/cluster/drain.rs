@@ -265,8 +265,8 @@ fn stopping_all_nodes_is_fast() {
             world.run(Duration::from_millis(50));
         }
         world.run_until("all have left", |world| world.nodes.is_empty());
-        let limit = if seed % 2 == 0 { limits::LEAVE_TIME_MAX / 2 } else { Duration::from_secs(5) };
-        assert!(world.now.since(started) < limit, "with seed {seed}");
+        let limit = if seed % 2 == 0 { 15 } else { 5 };
+        assert!(world.now.since(started) < Duration::from_secs(limit), "with seed {seed}");
     }
 }
 
@@ -403,7 +403,7 @@ fn stays_until_sole_replicas_are_moved() {
         assert!(world.now.since(started) < Duration::from_secs(300), "node 3 did not exit");
         world.step();
     }
-    assert!(world.now.since(started) > limits::LEAVE_TIME_MAX, "the test needs a long handoff");
+    assert!(world.now.since(started) > Duration::from_secs(30), "the test needs a long handoff");
     assert!(hashes.iter().all(|hash| replica_count(&world, hash) > 0), "chunks are lost");
 }
 

@@ -43,7 +43,7 @@ fn first_client_sees_latest_level_and_majority_clock() {
 
 #[test]
 fn oldest_member_limits_level_even_if_dead() {
-    for oldest in [Level::FIRST, Level::new(19), Level::OWN] {
+    for oldest in [Level::OLDEST, Level::OWN] {
         for is_dead in [false, true] {
             let mut world = World::new(321);
             world.start(1, Start::Bootstrap { replicas: 2 });
@@ -64,11 +64,11 @@ fn oldest_member_limits_level_even_if_dead() {
 }
 
 /// Five nodes, of which `holders` run an old release and hold all replicas of a chunk.
-fn with_old_holders(old: Level, holders: &[u16]) -> (World, ChunkHash) {
+fn with_old_holders(holders: &[u16]) -> (World, ChunkHash) {
     let mut world = World::new(322);
     world.start(1, Start::Bootstrap { replicas: holders.len() as u8 });
     for port in 2..=5 {
-        world.level = if holders.contains(&port) { old } else { Level::OWN };
+        world.level = if holders.contains(&port) { Level::OLDEST } else { Level::OWN };
         world.join(port, &[1]);
     }
     world.run_until("five voters", |world| world.all_ready() && has_voters(world, 5));
@@ -84,11 +84,11 @@ fn with_old_holders(old: Level, holders: &[u16]) -> (World, ChunkHash) {
 
 #[test]
 fn old_nodes_with_the_only_replicas_can_return_after_minutes() {
-    for (old, holders) in [(12, &[4, 5][..]), (22, &[4, 5]), (17, &[5])] {
-        let (mut world, hash) = with_old_holders(Level::new(old), holders);
+    for holders in [&[4, 5][..], &[5]] {
+        let (mut world, hash) = with_old_holders(holders);
         let away: Vec<_> = holders.iter().map(|&port| world.isolate(port)).collect();
         world.run(Duration::from_secs(120));
-        assert_eq!(level(&world), Level::new(old));
+        assert_eq!(level(&world), Level::OLDEST);
         away.into_iter().for_each(|node| world.reconnect(node));
         world.run_until("the chunk is available", |world| {
             let namespace = world.node(1).namespace();
@@ -100,7 +100,7 @@ fn old_nodes_with_the_only_replicas_can_return_after_minutes() {
 
 #[test]
 fn lost_data_does_not_block_the_upgrade_once_its_holders_are_replaced() {
-    let (mut world, _) = with_old_holders(Level::new(22), &[4, 5]);
+    let (mut world, _) = with_old_holders(&[4, 5]);
     world.level = Level::OWN;
     for port in [4, 5] {
         world.kill(port);
@@ -118,4 +118,20 @@ fn upgrades_after_early_bootstrap_node_failure() {
     world.replace_leader();
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     assert_eq!(world.node(world.leader().unwrap()).namespace().level(), Level::OWN);
+}
+
+/// The next release may no longer be able to join a cluster at this one's oldest level.
+#[test]
+fn founder_starts_at_the_lowest_level_of_its_peers() {
+    for old in [None, Some(1), Some(3)] {
+        let mut world = World::new(323);
+        for port in 1..=3 {
+            world.level = if old == Some(port) { Level::OLDEST } else { Level::OWN };
+            world.start(port, Start::Peers { peers: (1..=3).map(address).collect(), replicas: 2 });
+        }
+
+        world.run_until("a cluster", |world| world.node(1).namespace().map().cluster.0 != 0);
+        assert_eq!(level(&world), old.map_or(Level::OWN, |_| Level::OLDEST));
+        world.run_until("all ready", World::all_ready);
+    }
 }

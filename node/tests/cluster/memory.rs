@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Waits for the latest protocol level, which supports data nodes, and opens a session.
+/// Waits for the latest protocol level, and opens a session.
 pub(super) fn wait_for_level(world: &mut World) {
     world.run_until("the latest protocol level", |world| {
         world.all_ready() && world.nodes.values().all(|(node, _)| node.map().level == Level::OWN)

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::health::{self, Code};
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
@@ -60,24 +59,6 @@ fn lists_sessions_with_descriptions_and_locks() {
     assert!(!silent.is_reachable && silent.origin == listed.origin);
     world.call(Request::EndSession).unwrap();
     assert!(sessions(&mut world, None).is_empty());
-}
-
-#[test]
-fn status_notes_mounts_that_can_overwrite_data() {
-    for (level, is_caching, is_noted) in [(24, true, true), (24, false, false), (25, true, false)] {
-        let mut world = World::three_nodes(35);
-        let has_note = |world: &World| {
-            let problems = health::problems(&world.node(world.leader().unwrap()).report(), None);
-            problems.iter().any(|problem| problem.code == Code::OldMounts)
-        };
-        world.clients.get_mut(&OTHER).unwrap().set_level(Level::new(level));
-        world.current_client = OTHER;
-        world.call(Request::OpenSession { is_caching }).unwrap();
-        world.call(renewal(1)).unwrap();
-        assert_eq!(has_note(&world), is_noted, "level {level}");
-        world.call(Request::EndSession).unwrap();
-        assert!(!has_note(&world));
-    }
 }
 
 #[test]

@@ -160,16 +160,14 @@ fn leaderless_nodes_exit_only_once_all_are_signalled() {
 
 #[test]
 fn shutdown_reaches_a_node_that_was_declared_dead() {
-    for level in [Level::new(25), Level::OWN] {
-        let mut world = start(World { level, ..World::new(7) }, 3, 2);
-        let missed = followers(&world)[0];
-        world.cut_off(&[missed]);
-        world.run(Duration::from_secs(3));
-        world.call(Request::Shutdown).unwrap();
-        world.run(Duration::from_secs(1));
-        world.cut_off(&[]);
-        world.run_until("all have stopped", |world| world.nodes.is_empty());
-    }
+    let mut world = start(World::new(7), 3, 2);
+    let missed = followers(&world)[0];
+    world.cut_off(&[missed]);
+    world.run(Duration::from_secs(3));
+    world.call(Request::Shutdown).unwrap();
+    world.run(Duration::from_secs(1));
+    world.cut_off(&[]);
+    world.run_until("all have stopped", |world| world.nodes.is_empty());
 }
 
 #[test]

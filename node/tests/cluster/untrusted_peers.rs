@@ -243,7 +243,7 @@ fn hello(world: &World, sender: u64, lane: Lane) -> Hello {
         lane,
         expect: None,
         token: SessionToken::default(),
-        level: Level::FIRST,
+        level: Level::OWN,
     }
 }
 
@@ -265,8 +265,7 @@ fn open_sessions(world: &mut World, clients: std::ops::Range<usize>, request: &R
     let leader = world.leader().unwrap();
     for number in clients.map(|number| number as u64) {
         let link = LinkId(number);
-        let mut hello = hello(world, 1_000_000 + number, Lane::Control);
-        hello.level = dfs_proto::level::Level::OWN;
+        let hello = hello(world, 1_000_000 + number, Lane::Control);
         world.connect(IMPOSTOR, link, leader, hello);
         let body = Body::Request(request.clone());
         let frame = Frame { request: 1, body, payload: Bytes::new() };

@@ -182,7 +182,7 @@ impl World {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OLDEST,
         };
         self.nodes.insert(port, (node, hello));
         self.drain(port);

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use dfs_proto::cluster::capacity::{NodeCapacities, overwrite_headroom};
 use dfs_proto::cluster::map::MemberState;
 use dfs_proto::health;
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::types::NodeId;
+use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{MemberReport, StatusReport};
 use dfs_runtime::timeout::Timeout;
 
+use super::sessions::place_text;
 use crate::failure::Failure;
 use crate::interrupt;
 use crate::store::Store;
@@ -37,6 +39,11 @@ pub enum Stop {
 pub fn run(store: &Store, name: &str, stop: Stop, timeout: Duration) -> Result<String, Failure> {
     let started = Instant::now();
     let mut timeout = Timeout::new(timeout);
+    let sessions = store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
+    if let Some(reason) = outdated_clients(&sessions) {
+        return Err(Failure::new(format!("{name} must not stop now: {reason}")));
+    }
+
     loop {
         let waited = started.elapsed();
         let report = leader_report(store)?;
@@ -65,6 +72,21 @@ pub fn leader_report(store: &Store) -> Result<StatusReport, Failure> {
         return Err(Failure::new("the cluster has no leader now; try again in a few seconds"));
     }
     Ok(report)
+}
+
+/// Names the clients that a node of this release would refuse. A mount would lose its buffered writes.
+fn outdated_clients(sessions: &[SessionReport]) -> Option<String> {
+    let outdated = Vec::from_iter(sessions.iter().filter_map(|session| {
+        let level = session.origin.as_ref()?.level;
+        (level < Level::OLDEST).then(|| (place_text(session), level))
+    }));
+    let ((first, level), others) = outdated.split_first()?;
+
+    let more = match others.len() {
+        0 => String::new(),
+        count => format!(", and {count} more that `dfs sessions` lists"),
+    };
+    Some(format!("{first} {}{more}", Unsupported(*level)))
 }
 
 /// Returns the live or draining member with this address or ID.
@@ -121,12 +143,12 @@ fn stop_blocker(report: &StatusReport, member: &MemberReport, stop: Stop) -> Opt
     if let Some(reason) = quorum_blocker(report, member) {
         return Some(reason);
     }
-    if report.metadata.level > Level::OWN {
-        return Some(
-            "the local binaries are older than the cluster, so a node restarted with them could \
-            not join; install a newer release"
-                .to_string(),
-        );
+    let level = report.metadata.level;
+    if !(Level::OLDEST..=Level::OWN).contains(&level) {
+        return Some(format!(
+            "it could not join again, because the cluster {}",
+            Unsupported(level)
+        ));
     }
     let repair = &report.repair;
     if stop == Stop::Immediate && member.recorded_chunks > 0 && report.replicas < 2 {
@@ -265,9 +287,12 @@ pub mod tests {
     }
 
     #[test]
-    fn refuses_if_local_binaries_are_too_old() {
+    fn refuses_if_this_release_could_not_join() {
         let newer = Level::new(Level::OWN.number() + 1);
-        assert!(reason(|report| report.metadata.level = newer).contains("older than the cluster"));
+        assert!(reason(|report| report.metadata.level = newer).contains("install a newer release"));
+        let older = Level::new(Level::OLDEST.number() - 1);
+        assert!(reason(|report| report.metadata.level = older).contains("to 0.8.0 first"));
+        assert_eq!(reason(|report| report.metadata.level = Level::OLDEST), "");
         assert_eq!(reason(|report| report.metadata.level = Level::OWN), "");
     }
 

@@ -30,10 +30,8 @@ pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failur
             || space_text(&space, Some(&report)),
         );
     }
-    let breakdown = breakdown(store, report.applied).map_err(|status| match status {
-        Status::NotSupported => Failure::new("--breakdown needs a newer release on the nodes"),
-        status => Failure::status("df", status),
-    })?;
+    let breakdown =
+        breakdown(store, report.applied).map_err(|status| Failure::status("df", status))?;
     let space = Space { used: breakdown.used(), ..store.space()? };
     let mut value = space_json(&space, Some(&report));
     value["reserved_for_writes"] = breakdown.write_buffers.into();

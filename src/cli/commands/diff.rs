@@ -39,7 +39,7 @@ pub fn run(store: &Store, old: &TreePath, new: &TreePath) -> Result<Vec<Change>,
     let client = store.client();
     let find = |path: &TreePath| {
         let found = store.find_source(path)?;
-        if found.kind == FileKind::Directory && subtrees::are_supported(store)? {
+        if found.kind == FileKind::Directory {
             // The totals are not needed, but requesting them makes all mounts flush their pending
             // changes in the subtree.
             subtrees::totals(store, path, found.ino)?;

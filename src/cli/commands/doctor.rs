@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::MemberState;
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::limits::PROTOCOL_VERSION;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
@@ -285,7 +285,9 @@ fn check_levels(report: &StatusReport) -> Finding {
     let older = report.members.iter().filter(is_older);
     let older: Vec<String> = older.map(|member| member.member.address.to_string()).collect();
     let levels = format!("the cluster uses protocol level {cluster}");
-    if cluster > own {
+    if report.metadata.level < Level::OLDEST {
+        problem(format!("the cluster {}", Unsupported(report.metadata.level)), "dfs status")
+    } else if cluster > own {
         note(format!("{levels}, but this program only {own}; upgrade it"), "dfs --version")
     } else if !older.is_empty() {
         let message = format!("{levels}, not {own}; upgrade {}", short_list(&older));
@@ -507,7 +509,8 @@ mod tests {
         let own = Level::OWN.number();
         assert!(at(own).starts_with("ok "), "{}", at(own));
         assert!(at(own + 1).contains("upgrade it"), "{}", at(own + 1));
-        assert!(at(12).contains(&format!("level 12, not {own}")), "{}", at(12));
+        assert!(at(own - 1).contains(&format!(", not {own}")), "{}", at(own - 1));
+        assert!(at(12).contains("has protocol level 12, but"), "{}", at(12));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use dfs_proto::cluster::map::{Member, MemberState, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::status::Status;
 use dfs_proto::wire::message::{MemberReport, StatusReport};
 use dfs_proto::{health, limits};
@@ -31,7 +31,6 @@ pub fn run(store: &Store, name: &str) -> Result<String, Failure> {
         Failure::new(format!("unknown node {name}; `dfs status` lists addresses and IDs"))
     })?;
     let address = &member.address;
-    let can_remove_from_map = report.metadata.level >= RETIREMENT_SINCE;
     let explain = |status| match status {
         Status::NoSpace => Failure::new(format!(
             "cannot drain {address}: the other nodes do not have enough space for the stored \
@@ -46,10 +45,6 @@ pub fn run(store: &Store, name: &str) -> Result<String, Failure> {
     };
     if member.state != MemberState::Dead {
         store.drain(member.id).map_err(explain)?;
-    } else if !can_remove_from_map {
-        return Err(Failure::new(format!(
-            "{address} is dead; it can be removed once all nodes run this release"
-        )));
     }
     let mut chunks_left = u64::MAX;
     let mut deadline = progress_timeout();
@@ -75,11 +70,9 @@ pub fn run(store: &Store, name: &str) -> Result<String, Failure> {
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
-    if can_remove_from_map {
-        // Draining a node that has already left removes it from the cluster map.
-        let failed = |status| Failure::status(format!("cannot remove {address}"), status);
-        store.drain(member.id).map_err(failed)?;
-    }
+    // Draining a node that has already left removes it from the cluster map.
+    let failed = |status| Failure::status(format!("cannot remove {address}"), status);
+    store.drain(member.id).map_err(failed)?;
     Ok(format!("{address} has left; the other nodes have all its data\n"))
 }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use dfs_client::internal::{DataCall, submit_data};
 use dfs_proto::limits;
-use dfs_proto::status::Status;
 use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_runtime::clock;
 
@@ -23,11 +22,8 @@ use crate::store::Store;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub fn run(store: &Store, name: &str) -> Result<(), Failure> {
-    let failure = |status| match status {
-        Status::NotSupported => Failure::new("the leader's release cannot evict; upgrade it"),
-        status => Failure::status(format!("evict {}", printable(name)), status),
-    };
-    let list = || store.sessions(None)?.ok_or(Status::NotSupported);
+    let failure = |status| Failure::status(format!("evict {}", printable(name)), status);
+    let list = || store.sessions(None);
     let sessions = list().map_err(failure)?;
     let named = find(&sessions, name)?;
 

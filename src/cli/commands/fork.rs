@@ -31,9 +31,6 @@ pub fn fork(store: &Store, source: &TreePath, target: &TreePath) -> Result<Outco
     store.parent_and_name(target)?;
     interrupt::check().map_err(|status| Failure::status("fork", status))?;
     let what = || format!("cannot fork {} to {}", source.display(), target.display());
-    if !subtrees::are_supported(store)? {
-        return Err(subtrees::explain(what(), Status::NotSupported));
-    }
 
     let status = match store.client().fork(&source.bytes(), &target.bytes()) {
         Ok(forked) => {
@@ -67,9 +64,6 @@ pub fn snapshot(store: &Store, directory: &TreePath, name: &OsStr) -> Result<(),
         Name::new(name.as_bytes()).map_err(|status| Failure::status(&display_path, status))?;
     interrupt::check().map_err(|status| Failure::status("snapshot", status))?;
     let what = || format!("cannot create {display_path}");
-    if !subtrees::are_supported(store)? {
-        return Err(subtrees::explain(what(), Status::NotSupported));
-    }
     let snapshot = store.client().snapshot(&directory.bytes(), name).map_err(|error| error.status);
     let snapshot = snapshot.map_err(|status| match status {
         Status::Exists if !has_snapshot_directory(store, directory) => Failure::new(format!(

@@ -123,9 +123,6 @@ fn find_committed(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> 
 fn explain(what: &str, path: &TreePath, Error { status, .. }: Error) -> Failure {
     let what = format!("cannot {what} {}", path.display());
     match status {
-        Status::NotSupported => Failure::new(format!(
-            "{what}: all nodes must run a newer release; `dfs status` shows upgrade progress"
-        )),
         Status::InvalidArgument => {
             Failure::new(format!("{what}: a subdirectory already has a quota"))
         }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use dfs_proto::health::count;
-use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::ROOT;
 use dfs_proto::wire::internal::patience::AwaitedClient;
@@ -18,13 +17,8 @@ use crate::output::{print_either, warn};
 use crate::store::Store;
 
 pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
-    let sessions = store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
-    let Some(mut sessions) = sessions else {
-        return Err(Failure::new(
-            "the leader's release cannot list sessions; upgrade it, or see the clients in \
-             `dfs top`",
-        ));
-    };
+    let mut sessions =
+        store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
     sessions.sort_by(|a, b| (host(a), mount_point(a)).cmp(&(host(b), mount_point(b))));
     let with_locks = |session: &SessionReport| {
         let mut value = session_json(session);
@@ -65,13 +59,8 @@ fn mount_point(session: &SessionReport) -> Option<&str> {
     description(session)?.mount_point.as_deref()
 }
 
-/// Releases that predate descriptions are known by their protocol level.
 fn release(origin: &ClientOrigin) -> Option<&str> {
-    match &origin.description {
-        Some(description) => Some(&description.release),
-        None if origin.level == Level::new(25) => Some("0.2.0"),
-        None => (origin.level < Level::new(25)).then_some("0.1.0"),
-    }
+    origin.description.as_ref().map(|description| &*description.release)
 }
 
 pub(super) fn id(session: &SessionReport) -> String {
@@ -174,7 +163,7 @@ pub(super) fn place_text(session: &SessionReport) -> String {
 /// Names the mounts whose buffered changes an inspection may have left out.
 pub fn warn_about_silent_mounts(store: &Store) {
     // Any inode will do: this list has all silent writers, and costs far less than the full one.
-    let Ok(Some(sessions)) = store.sessions(Some(ROOT)) else { return };
+    let Ok(sessions) = store.sessions(Some(ROOT)) else { return };
     let silent = Vec::from_iter(sessions.iter().filter(|it| !it.is_reachable).map(place_text));
     if !silent.is_empty() {
         warn(format!(
@@ -232,6 +221,7 @@ pub fn lock_json(lock: &HeldLock) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::level::Level;
     use dfs_proto::types::InodeId;
 
     use super::*;
@@ -261,7 +251,7 @@ mod tests {
         };
         let shown = text(&[session]).split_whitespace().collect::<Vec<_>>().join(" ");
         for part in [
-            "000000ab 10.0.0.9 10.0.0.9 ? 0.1.0 (level 24) silent for 1m30s 3 ?",
+            "000000ab 10.0.0.9 10.0.0.9 ? ? (level 24) silent for 1m30s 3 ?",
             "000000ab exclusive fcntl, bytes 4-7, pid 12 ... (inode 9) 000000ab 2 more",
         ] {
             assert!(shown.contains(part), "{shown}");

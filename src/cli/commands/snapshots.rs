@@ -7,7 +7,7 @@ use std::time::Duration;
 use dfs_client::{Client, Totals};
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
-use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
+use dfs_proto::types::{InodeId, Timestamp};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply, SnapshotSize, WithSnapshots};
 use dfs_proto::wire::snapshots::{Comparison, SNAPSHOT_BATCH_MAX};
 use serde_json::{Value, json};
@@ -17,8 +17,6 @@ use crate::interrupt;
 use crate::names::printable;
 use crate::output::format;
 use crate::store::{Store, TreePath, require_directory};
-use crate::tree::compare::{self, Pair, Side};
-use crate::tree::read;
 
 /// Units of [`Totals::blocks`].
 const BLOCK_BYTES: u64 = 512;
@@ -56,8 +54,6 @@ pub fn list(store: &Store, below: Option<&TreePath>) -> Result<Vec<Snapshot>, Fa
     loop {
         let found = match client.query(Query::Snapshots(after)) {
             Ok(QueryReply::Snapshots(found)) => found,
-            // The cluster's protocol level predates snapshots.
-            Err(Status::NotSupported) => break,
             other => {
                 let status = other.err().unwrap_or(Status::Malformed);
                 return Err(Failure::status("cannot list snapshots", status));
@@ -108,23 +104,16 @@ fn measure(
     now: Timestamp,
 ) -> Result<Vec<Snapshot>, Status> {
     let roots: Vec<InodeId> = entries.iter().map(|entry| entry.attributes.ino).collect();
-    let (sizes, retained) = match sizes(client, &roots) {
-        Err(Status::NotSupported) => (vec![SnapshotSize::default(); roots.len()], BTreeMap::new()),
-        sizes => (sizes?, compare_on_leader(client, &roots, item.directory)?),
-    };
+    let sizes = sizes(client, &roots)?;
+    let retained = compare_on_leader(client, &roots, item.directory)?;
     let mut images = BTreeSet::new();
     let mut rows = Vec::new();
     for (DirectoryEntry { name, attributes: root, .. }, size) in entries.iter().zip(sizes) {
-        let measured = match (size.totals, retained.get(&root.ino)) {
-            (Some(totals), Some(blocks)) => Ok((totals, *blocks)),
-            _ => client.totals_at(root.ino).and_then(|totals| {
-                Ok((totals, retained_blocks(client, root.ino, item.directory)?))
-            }),
-        };
-        let (totals, blocks) = match measured {
+        let totals = match size.totals.map_or_else(|| client.totals_at(root.ino), Ok) {
             Err(Status::NotFound | Status::Stale) => continue,
-            measured => measured?,
+            totals => totals?,
         };
+        let blocks = retained[&root.ino];
         let image_bytes = if images.insert(size.image) {
             size.image_bytes
         } else {
@@ -181,44 +170,6 @@ fn compare_on_leader(
         (*root, u64::try_from(total).unwrap_or(0))
     });
     Ok(totals.collect())
-}
-
-/// Counts the blocks that one snapshot retains by walking it from the client. This is the fallback
-/// for leaders below protocol level 24, which cannot do the comparison.
-fn retained_blocks(client: &Client, snapshot: InodeId, directory: InodeId) -> Result<u64, Status> {
-    let mut pending = vec![(snapshot, directory)];
-    let mut blocks = 0;
-    while let Some((old, new)) = pending.pop() {
-        interrupt::check()?;
-        for Pair { old, new, .. } in compare::pairs(client, old, new)? {
-            let Some(Side { attributes: old, .. }) = old else { continue };
-            let new = new.map(|new| new.attributes).filter(|new| new.kind == old.kind);
-            match (old.kind, new) {
-                (FileKind::Directory, Some(new)) => pending.push((old.ino, new.ino)),
-                (FileKind::Directory, None) => blocks += client.totals_at(old.ino)?.blocks,
-                (FileKind::File, Some(new)) => blocks += unshared_blocks(client, &old, &new)?,
-                _ => blocks += old.blocks,
-            }
-        }
-    }
-    Ok(blocks)
-}
-
-/// Counts the blocks of the `old` version of a file that the `new` version does not share.
-fn unshared_blocks(client: &Client, old: &Attributes, new: &Attributes) -> Result<u64, Status> {
-    let files = [((), old.ino), ((), new.ino)];
-    let mut layouts = read::layouts(client, files.into_iter()).map(|(_, layout)| layout);
-    let (Some(old), Some(new)) = (layouts.next(), layouts.next()) else {
-        return Err(Status::Internal);
-    };
-    let new = match new {
-        Err(Status::NotFound | Status::Stale) => Vec::new(),
-        new => new?.extents,
-    };
-    let old = old?;
-    let ranges = compare::unshared_ranges(&old.extents, &new, old.attributes.size).into_iter();
-    let bytes: u64 = ranges.filter(|(_, has_data)| *has_data).map(|(range, _)| range.length).sum();
-    Ok(bytes.div_ceil(BLOCK_BYTES).min(old.attributes.blocks))
 }
 
 /// The output of `dfs snapshot`. The `METADATA` column appears only on a terminal, because scripts

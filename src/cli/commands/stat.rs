@@ -18,9 +18,10 @@ pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
     let holders = store
         .sessions(Some(found.ino))
         .map_err(|status| Failure::status(path.display(), status))?;
-    let sessions = holders.iter().flatten();
-    let locks: Vec<_> =
-        sessions.flat_map(|holder| holder.locks.iter().map(move |lock| (holder, lock))).collect();
+    let locks: Vec<_> = holders
+        .iter()
+        .flat_map(|holder| holder.locks.iter().map(move |lock| (holder, lock)))
+        .collect();
     let as_json = || {
         let locks = locks.iter().map(|(holder, lock)| {
             let mut value = lock_json(lock);
@@ -28,8 +29,8 @@ pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
             value
         });
         let mut value = stat_json(path.display(), &found);
-        value["locks"] = if holders.is_some() { locks.collect() } else { Value::Null };
-        let silent = holders.iter().flatten().filter(|holder| !holder.is_reachable);
+        value["locks"] = locks.collect::<Value>();
+        let silent = holders.iter().filter(|holder| !holder.is_reachable);
         value["silent"] = silent.map(session_json).collect();
         value
     };

@@ -8,7 +8,7 @@ use dfs_proto::health::{self, Code};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
 use dfs_runtime::discovery::{local_node, probe};
-use dfs_runtime::internal::{check_discovered, unreachable_nodes, user_refusal};
+use dfs_runtime::internal::{check_discovered, unreachable_nodes, user_refusal, version_refusal};
 use dfs_runtime::secret::SecretFile;
 
 use crate::args::Global;
@@ -64,6 +64,10 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
             )),
             None => Failure::status(format!("cannot use the cluster at {list}"), error.status),
         },
+        Status::WrongVersion if let Some(refusal) = version_refusal(&global.nodes) => {
+            Failure::new(refusal)
+        }
+        Status::WrongVersion => Failure::new(format!("cannot {}", error.context)),
         // The client could not start, for example because of a bad environment variable.
         Status::InvalidArgument | Status::Internal => Failure::status(error.context, error.status),
         status => Failure::status(format!("cannot use the cluster at {list}"), status),

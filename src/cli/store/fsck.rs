@@ -5,10 +5,9 @@ use std::time::Duration;
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::status::Status;
-use dfs_proto::types::{InodeId, NodeId};
+use dfs_proto::types::NodeId;
 use dfs_proto::wire::fsck::{Check, Checked};
 use dfs_proto::wire::message::StatusReport;
-use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use super::Store;
 use crate::failure::Failure;
@@ -60,32 +59,5 @@ impl dfs_proto::fsck::Probe for ClientProbe<'_> {
         let report = self.0.status().map_err(|error| error.status)?;
         // Another node answers if the leader does not, but knows nothing about garbage.
         if report.from_leader { Ok(Some(*report)) } else { Err(Status::Unavailable) }
-    }
-
-    fn try_is_linked(&mut self, ino: InodeId) -> Result<bool, Status> {
-        interrupt::check()?;
-        has_links(self.0.call(Call::Query(Query::Attributes { ino })))
-    }
-}
-
-fn has_links(answer: Result<Reply, Status>) -> Result<bool, Status> {
-    match answer {
-        Ok(Reply::Query(QueryReply::Attributes(found))) => Ok(found.links > 0),
-        Ok(_) => Err(Status::Malformed),
-        Err(Status::Stale | Status::NotFound) => Ok(false),
-        Err(status) => Err(status),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn failed_link_query_is_not_an_answer() {
-        assert_eq!(has_links(Err(Status::Stale)), Ok(false));
-        for status in [Status::TimedOut, Status::Unavailable, Status::Busy, Status::SessionGone] {
-            assert_eq!(has_links(Err(status)), Err(status));
-        }
     }
 }

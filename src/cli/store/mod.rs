@@ -317,15 +317,12 @@ impl Store {
         self.client.activity().map_err(|error| error.status)
     }
 
-    /// Lists the other sessions, or only those that may have locks on `ino`. Returns `None` if the
-    /// leader's release is too old.
-    pub fn sessions(&self, ino: Option<InodeId>) -> Result<Option<Vec<SessionReport>>, Status> {
+    /// Lists the other sessions, or only those that may have locks on `ino`.
+    pub fn sessions(&self, ino: Option<InodeId>) -> Result<Vec<SessionReport>, Status> {
         interrupt::check()?;
-        match self.client.call(Call::Sessions(ino)) {
-            Ok(Reply::Sessions(sessions)) => Ok(Some(sessions)),
-            Ok(_) => Err(Status::Internal),
-            Err(Status::NotSupported) => Ok(None),
-            Err(status) => Err(status),
+        match self.client.call(Call::Sessions(ino))? {
+            Reply::Sessions(sessions) => Ok(sessions),
+            _ => Err(Status::Internal),
         }
     }
 

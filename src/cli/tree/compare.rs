@@ -73,8 +73,7 @@ pub fn pairs(client: &Client, old: InodeId, new: InodeId) -> Result<Vec<Pair>, S
     Ok(pairs.filter(differ).collect())
 }
 
-/// Returns the origins of up to one listing page of inodes. On an older cluster, all origins are
-/// unknown.
+/// Returns the origins of up to one listing page of inodes.
 pub fn origins(
     client: &Client,
     inos: impl Iterator<Item = InodeId>,
@@ -84,11 +83,9 @@ pub fn origins(
     if count == 0 {
         return Ok(Vec::new());
     }
-    match client.query(Query::Origins(inos)) {
-        Ok(QueryReply::Origins(origins)) if origins.len() == count => Ok(origins),
-        Ok(_) => Err(Status::Malformed),
-        Err(Status::NotSupported) => Ok(vec![Origin::default(); count]),
-        Err(status) => Err(status),
+    match client.query(Query::Origins(inos))? {
+        QueryReply::Origins(origins) if origins.len() == count => Ok(origins),
+        _ => Err(Status::Malformed),
     }
 }
 

@@ -12,7 +12,6 @@ use dfs_client::{Call, Client, Walk};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
 use dfs_proto::wire::namespace::{Op, RenameMode};
-use dfs_runtime::entropy;
 
 use super::builder::{LinkId, NewEntry, OnRefusal, TreeBuilder, cannot_create, is_refusal};
 use super::metadata::EntryMetadata;
@@ -202,12 +201,7 @@ impl<'a> StagedWriter<'a> {
             Some(staging_dir) => staging_dir,
             none => {
                 staging::remove_abandoned(self.client, PUT_PREFIX.as_bytes()).map_err(failed)?;
-                let unique =
-                    entropy::draw().map_err(|error| Failure::local("random numbers", &error))?;
-                let dir_name = format!("{PUT_PREFIX}{:016x}", u64::from_ne_bytes(unique));
-                let dir_name = Name::new(dir_name)
-                    .and_then(|dir_name| StagingDir::create_unnamed(self.client, dir_name));
-                none.insert(dir_name.map_err(failed)?)
+                none.insert(StagingDir::create_unnamed(self.client).map_err(failed)?)
             }
         };
         let replicas = write::replicas_of(self.client, parent).map_err(failed)?;

@@ -1,6 +1,6 @@
-//! Staging directories, where `dfs put` and `dfs restore` build their output. From protocol level
-//! 28, that of `dfs put` is outside the namespace, and ends with its session. The others are hidden
-//! directories in the cluster root.
+//! Staging directories, where `dfs put` and `dfs restore` build their output. That of `dfs put` is
+//! outside the namespace, and ends with its session. The others are hidden directories in the
+//! cluster root.
 //!
 //! A command holds an `flock` on such a directory, so a directory that can be locked has been
 //! abandoned. A later command normally removes such a directory. But if the killed command had
@@ -50,12 +50,9 @@ pub struct StagingDir<'a> {
 }
 
 impl<'a> StagingDir<'a> {
-    /// Creates a staging directory that no listing shows. An older cluster needs `name` instead.
-    pub fn create_unnamed(client: &'a Client, name: Name) -> Result<Self, Status> {
-        let parent = match write::created(client.call(Call::Op(Op::StageTree))) {
-            Err(Status::NotSupported) => return Self::create(client, name),
-            created => created?,
-        };
+    /// Creates a staging directory that no listing shows.
+    pub fn create_unnamed(client: &'a Client) -> Result<Self, Status> {
+        let parent = write::created(client.call(Call::Op(Op::StageTree)))?;
         let name = staged_tree_name();
         let found = lookup(client, parent, &name)?;
         let by_replicas = [(found.replicas, found.ino)].into();

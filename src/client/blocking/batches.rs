@@ -125,8 +125,8 @@ impl Batch<'_> {
     fn put(&mut self, puts: Window<Put>, access: &Access) -> Window<Reply> {
         let created = self.run(&puts, |put| (put.file.create_request(access), 0));
         let puts = with_replies(puts, created, |put, reply| match reply {
-            // A symbolic link, or a cluster that needs temporary names.
-            Err(Status::Loop | Status::NotDirectory | Status::NotSupported) => Err(SINGLY),
+            // A symbolic link.
+            Err(Status::Loop | Status::NotDirectory) => Err(SINGLY),
             reply => put.file.on_created(reply?).map(drop),
         });
         let written = self.run(&puts, |Put { file, data }| {

@@ -34,9 +34,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
+use dfs_proto::level::Unsupported;
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, Attributes, ByteRange, FileKind, InodeId, Name, NodeId};
 use dfs_proto::wire::fsck::{Check, Checked};
@@ -45,7 +44,7 @@ use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage,
 };
-use dfs_runtime::internal::user_refusal;
+use dfs_runtime::internal::{user_refusal, version_refusal};
 use dfs_runtime::secret::SecretFile;
 
 pub(crate) use self::access::ACTS_AS_ROOT;
@@ -174,6 +173,20 @@ impl Client {
             Ok(Err(Status::SecretMissing)) if let Some(refusal) = user_refusal(nodes) => {
                 let context = format!("connect to the cluster at {list} ({refusal})");
                 Err(Error { status: Status::AccessDenied, context })
+            }
+            Ok(Err(status @ Status::WrongVersion)) => {
+                let of_cluster = || {
+                    Some(format!(
+                        "the cluster {}",
+                        Unsupported(client.status().ok()?.metadata.level)
+                    ))
+                };
+                match version_refusal(nodes).or_else(of_cluster) {
+                    Some(why) => {
+                        Err(Error { status, context: format!("connect to {list} ({why})") })
+                    }
+                    None => Err(context(status)),
+                }
             }
             Ok(Err(status)) | Err(status) => Err(context(status)),
         }
@@ -466,22 +479,6 @@ impl Client {
         match self.call(Call::Op(op))? {
             Reply::Op(OpReply::Entry { attributes, .. }) => Ok(attributes),
             _ => Err(Status::Malformed),
-        }
-    }
-
-    /// Returns the file's access ACL as a raw xattr value, or an empty value if it has none.
-    fn acl_of(&self, file: &Attributes) -> Result<Bytes, Status> {
-        if !file.xattrs.has(XattrFlags::ACCESS_ACL) {
-            return Ok(Bytes::new());
-        }
-        let name = XattrName::new(ACCESS_ACL)?;
-        match self.query(Query::Xattr { ino: file.ino, name }) {
-            Ok(QueryReply::Xattr(acl)) => Ok(acl),
-            Ok(_) => Err(Status::Malformed),
-            // The ACL was just removed, so the mode in `file` may be outdated too. `Stale` makes
-            // the caller repeat the lookup.
-            Err(Status::NoData) => Err(Status::Stale),
-            Err(status) => Err(status),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Directory quota operations of the blocking client. They require protocol level 16.
+//! Directory quota operations of the blocking client.
 
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};

@@ -64,8 +64,8 @@ impl<'a> Removal<'a> {
     /// Removes a directory with everything in it.
     pub fn tree(&self, root: Target) -> Result<(), RemovalError> {
         match self.at_once(&root) {
-            // The cluster is too old, the subtree is too deep or partly another user's, or a mount
-            // does not flush its writes there.
+            // Snapshots are to be kept, the subtree is too deep or partly another user's, or a
+            // mount does not flush its writes there.
             Err(
                 Status::NotSupported
                 | Status::NotPermitted

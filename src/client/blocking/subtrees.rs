@@ -1,7 +1,6 @@
 //! Subtree operations of the blocking client: fork, snapshot, recursive removal and disk usage.
 //!
-//! Each is a single operation, however large the subtree. They require protocol level 16; an older
-//! cluster returns `NotSupported`, or `Busy` while it has unapplied log entries.
+//! Each is a single operation, however large the subtree.
 //!
 //! A non-root user can fork or remove a subtree only if they own everything in it. Otherwise they
 //! could create forks that they cannot remove through a mount.
@@ -37,12 +36,9 @@ impl Client {
     /// mount holds a delegation on the path, this uses the state that the mount last flushed.
     /// `resolve` would end that mount's session, losing its unflushed changes.
     pub fn find(&self, path: &[u8]) -> Result<Attributes, Status> {
-        match self.query(Query::Find(path_components(path)?)) {
-            Ok(QueryReply::Attributes(attributes)) => Ok(attributes),
-            Ok(_) => Err(Status::Malformed),
-            // Older releases do not support `Find`.
-            Err(Status::NotSupported) => self.resolve(path),
-            Err(status) => Err(status),
+        match self.query(Query::Find(path_components(path)?))? {
+            QueryReply::Attributes(attributes) => Ok(attributes),
+            _ => Err(Status::Malformed),
         }
     }
 

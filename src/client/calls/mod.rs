@@ -67,7 +67,7 @@ use crate::jobs::JobOutcome;
 use crate::locks::{LocalOutcome, LockEvent, Locks};
 use crate::metadata::open_inodes::ReportedToLeader;
 use crate::metadata::read_times::FileTimes;
-use crate::requests::{RequestPurpose, Target, pipelining};
+use crate::requests::{RequestPurpose, Target};
 use crate::writeback::dirty::{CommitScope, DirtySnapshot};
 use crate::writeback::{JOURNAL, ReserveOutcome, WaitPurpose, WriteDecision, Writeback};
 
@@ -237,7 +237,7 @@ impl Calls {
 
     /// Starts any call other than a locally executed operation.
     fn begin_remote(&mut self, cluster: &mut Cluster, Submitted { id, token, call }: Submitted) {
-        if self.data.is_copied_by_writing(cluster, &call) || cluster.would_ignore(&call) {
+        if self.data.is_copied_by_writing(cluster, &call) {
             return cluster.complete_call(token, Err(Status::NotSupported));
         }
         if !self.data.writeback.dirty.is_empty() {
@@ -254,7 +254,7 @@ impl Calls {
                     Call::Op(Op::Rename { .. }) => WaitPurpose::Rename,
                     _ => WaitPurpose::for_deferred(&call),
                 };
-                if purpose == WaitPurpose::Rename && pipelining::is_supported(&cluster.io) {
+                if purpose == WaitPurpose::Rename {
                     self.unsent_renames.insert(id);
                 }
                 let new = Submitted { id, token, call };
@@ -722,10 +722,6 @@ impl Calls {
                     merged = self.data.merges.merged(id, bytes, &dirty);
                 }
                 MergeStep::WriteThrough => return self.begin_write_through(cluster, new, ino),
-                MergeStep::Fail(status) => {
-                    self.data.merges.remove(id);
-                    return cluster.complete_call(new.token, Err(status));
-                }
                 MergeStep::Pause(attempt) => {
                     self.postpone(cluster, new);
                     self.data.writeback.keep_space(id, at, length);

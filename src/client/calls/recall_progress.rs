@@ -3,7 +3,6 @@
 //! The holder reports its progress after each renewal, since a single commit can take longer than
 //! a call's timeout. The leader passes that on to the sessions that are waiting.
 
-use dfs_proto::wire::internal::RECALL_PROGRESS_SINCE;
 use dfs_proto::wire::message::Request;
 
 use super::data_path::DataPath;
@@ -24,7 +23,7 @@ impl DataPath {
         };
         let term = cluster.requests.session.term;
         let numbers = cluster.revocations.take_progress(term, is_advancing);
-        if !numbers.is_empty() && cluster.level() >= RECALL_PROGRESS_SINCE {
+        if !numbers.is_empty() {
             let request = Request::RecallProgress { term, numbers };
             cluster.send_request(request, Target::Leader, RequestPurpose::Ignored);
         }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::compression::{self, COMPRESSION_SINCE};
+use dfs_proto::compression::{self};
 use dfs_proto::time::Time;
 
 use crate::ids::TransferId;
@@ -63,8 +63,7 @@ impl Compressor {
             io.arm(io.now + Duration::from_nanos(1), Timer::Upload(upload));
             return Form::Undecided;
         }
-        let is_supported = io.map.as_ref().is_some_and(|map| map.level >= COMPRESSION_SINCE);
-        if !is_supported || !compression::may_compress(chunk) {
+        if !compression::may_compress(chunk) {
             return Form::Plain;
         }
         if io.jobs.accepts(chunk.len() * COST_FACTOR) {

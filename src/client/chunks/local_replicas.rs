@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::LOCALITY_SINCE;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -34,9 +33,7 @@ pub(crate) struct LocalReplicas {
 
 impl LocalReplicas {
     pub(super) fn on_map(&mut self, io: &Io, loads: &NodeLoads) {
-        // At older levels, rebalancing would move the replica to its hashed target.
-        let map = io.map.iter().filter(|map| map.level >= LOCALITY_SINCE);
-        let nodes = map.flat_map(|map| map.storage_nodes()).map(|member| member.id);
+        let nodes = io.map.iter().flat_map(|map| map.storage_nodes()).map(|member| member.id);
         self.nodes = nodes.filter(|node| loads.distance(*node) == Distance::Host).collect();
     }
 

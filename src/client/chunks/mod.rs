@@ -21,7 +21,7 @@ use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, NodeId};
-use dfs_proto::wire::message::{PROBES_SINCE, Request, Response};
+use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkLocation;
 
 use self::cache::ChunkCache;
@@ -216,8 +216,7 @@ impl Chunks {
 /// `dfs status` can show the problem.
 fn report_slow(io: &mut Io, node: NodeId) {
     tracing::debug!(%node, "avoiding a slow node");
-    let map = io.map.as_ref().filter(|map| map.level >= PROBES_SINCE);
-    if let Some(monitor) = map.and_then(|map| io.peer(map.monitor_of(node)?)) {
+    if let Some(monitor) = io.map.as_ref().and_then(|map| io.peer(map.monitor_of(node)?)) {
         let request = Request::SlowNode(node);
         let timeout = io.config.timing.attempt;
         io.send(&monitor, request, Bytes::new(), timeout, Waiter::Ignored);

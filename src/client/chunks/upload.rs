@@ -16,7 +16,7 @@ use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{IdMap, REWRITES_SINCE, order_with_local};
+use dfs_proto::internal::{IdMap, order_with_local};
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
@@ -352,7 +352,7 @@ impl Uploads {
             }
             return io.arm(upload.deadline, Timer::Upload(id));
         };
-        let may_ask_leader = !upload.is_granted && map.level >= REWRITES_SINCE;
+        let may_ask_leader = !upload.is_granted;
         let needed = upload.replicas.needed(map);
         let required = upload.replicas.required(map);
         let after_node_loss = |wait| self.node_lost_at.map_or(Time(0), |at| at + wait);

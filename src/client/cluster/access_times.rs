@@ -9,7 +9,7 @@ use std::time::Duration;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
 use dfs_proto::wire::internal::access_times::{
-    ACCESS_TIMES_SINCE, AccessUpdates, MARKED_FILES_MAX, MarkedFiles, is_outdated,
+    AccessUpdates, MARKED_FILES_MAX, MarkedFiles, is_outdated,
 };
 use dfs_proto::wire::namespace::Op;
 
@@ -45,7 +45,6 @@ impl Cluster {
     ) {
         if let Some(now) = self.requests.cluster_now(self.io.now)
             && is_outdated(self.reads.noted.atime(ino, file), now)
-            && self.level() >= ACCESS_TIMES_SINCE
             && !self.reads.is_forbidden
             && self.io.is_ready()
             && counts()

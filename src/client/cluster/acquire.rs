@@ -2,7 +2,6 @@
 //! on one inode that this session keeps writing, or on a batch of inodes that it is likely to
 //! change.
 
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, FileKind, InodeId, ROOT};
@@ -16,8 +15,6 @@ use crate::metadata::dentries::Entry;
 use crate::metadata::predictor::ListedKind;
 use crate::requests::{Completed, RequestPurpose};
 
-/// First protocol level with batched delegation requests.
-const BATCHED_ACQUIRE_SINCE: Level = Level::new(15);
 /// Maximum number of a directory's children that are examined for one request.
 const CHILDREN_SEARCHED_MAX: usize = 1 << 10;
 /// If listing order predicts at most this many inodes, the changed file's siblings (the files in
@@ -67,7 +64,6 @@ impl Cluster {
             None => parent.is_some_and(|parent| self.cache.delegated_dirs.has_file(parent, ino)),
         };
         is_known
-            && self.level() >= BATCHED_ACQUIRE_SINCE
             && self.cache.delegations.write_delegation_count() < WRITERS_MAX
             && self.may_request(ino, self.is_directory(ino))
     }

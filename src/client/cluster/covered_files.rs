@@ -16,7 +16,6 @@ use std::time::Duration;
 use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::types::{Attributes, Cookie, Delegation, InodeId, Name};
 use dfs_proto::wire::file_page::{FilePage, Row, may_have_row};
-use dfs_proto::wire::internal::FILE_QUERIES_SINCE;
 use dfs_proto::wire::message::{Grant, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
 
@@ -104,7 +103,6 @@ impl Cluster {
     pub(crate) fn is_paged(&self, directory: InodeId) -> bool {
         self.is_reading_data_set()
             && self.io.now >= self.covering.paused_until
-            && self.level() >= FILE_QUERIES_SINCE
             // The leader does not grant this while other sessions keep changing the directory.
             && self.cache.delegations.is_valid(self.io.now, directory, Delegation::NAMES)
     }

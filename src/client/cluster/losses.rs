@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::quota::CREDIT_SINCE;
 
 use super::Cluster;
 use crate::interface::{Event, LossScope, Output};
@@ -15,7 +14,7 @@ impl Cluster {
     pub(crate) fn loss_scopes(&self, inos: &[InodeId]) -> BTreeSet<LossScope> {
         let scopes = inos.iter().map(|ino| self.cache.delegations.loss_scope(*ino));
         let known: BTreeSet<_> = scopes.filter(|scope| *scope != LossScope::Unknown).collect();
-        if known.is_empty() || self.level() < CREDIT_SINCE {
+        if known.is_empty() {
             return [LossScope::Unknown].into();
         }
         known

@@ -14,14 +14,10 @@ mod scans;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE};
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
 use dfs_proto::wire::internal::Freshness;
-use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
-use dfs_proto::wire::internal::library::STAGING_SINCE;
 use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
@@ -29,7 +25,7 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 use crate::config::InjectedBug;
 use crate::delegation_policy::{DelegationPolicy, DirectoryEvent};
 use crate::ids::{CallId, Token};
-use crate::interface::{Call, LossScope, Output, Reply};
+use crate::interface::{LossScope, Output, Reply};
 use crate::io::Io;
 use crate::metadata::acquisitions::DirectoryAcquisitions;
 use crate::metadata::allowance::Allowance;
@@ -118,31 +114,9 @@ impl Cluster {
         self.io.now
     }
 
-    /// The cluster's protocol level, as far as this session knows.
-    pub(crate) fn level(&self) -> Level {
-        self.io.map.as_ref().map_or(Level::FIRST, |map| map.level)
-    }
-
-    /// Whether the session may change names and attributes locally. Older clusters accept only some
-    /// kinds of journal entry, so they get none.
+    /// Whether the session may change names and attributes locally.
     pub(crate) fn journals_changes(&self) -> bool {
-        self.io.config.writeback
-            && !self.io.environment.is_durable
-            && self.level() >= JOURNALED_XATTRS_SINCE
-    }
-
-    /// Whether the nodes are too old for this call, and cannot be relied on to say so.
-    pub(crate) fn would_ignore(&self, call: &Call) -> bool {
-        match call {
-            Call::Op(Op::SetXattr { name, .. }) => {
-                name.as_bytes() == REPLICAS_ATTRIBUTE && self.level() < REPLICAS_SINCE
-            }
-            // An upgraded leader replies `Busy` for as long as it has entries to apply.
-            Call::Op(Op::StageFile(_) | Op::StageTree) => {
-                self.requests.has_latest_map(&self.io) && self.level() < STAGING_SINCE
-            }
-            _ => false,
-        }
+        self.io.config.writeback && !self.io.environment.is_durable
     }
 
     /// Delivers the result of a call.
@@ -193,7 +167,7 @@ impl Cluster {
 
     /// Tells the leader that an application's write has failed with `NoSpace`.
     pub(crate) fn report_refused_write(&mut self) {
-        if self.level() >= Level::new(27) && self.io.now >= self.next_refusal_report {
+        if self.io.now >= self.next_refusal_report {
             self.next_refusal_report = self.io.now + self.io.config.timing.renew;
             let request = Request::WriteRefused;
             self.send_request(request, Target::Leader, RequestPurpose::Ignored);
@@ -202,7 +176,7 @@ impl Cluster {
 
     /// How many inode numbers to request now.
     pub(crate) fn inode_numbers_needed(&self) -> u32 {
-        self.requests.journal.inode_numbers_needed(self.level())
+        self.requests.journal.inode_numbers_needed()
     }
 
     /// Whether the session holds a valid write delegation on the inode and has not started

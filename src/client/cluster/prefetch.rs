@@ -3,7 +3,6 @@
 
 use dfs_proto::limits;
 use dfs_proto::types::{Cookie, InodeId};
-use dfs_proto::wire::internal::FILE_QUERIES_SINCE;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Extent, Query, QueryReply, Source};
 
@@ -35,9 +34,7 @@ impl Cluster {
     pub(super) fn with_layout(&mut self, query: Query) -> Query {
         match query {
             Query::Lookup { parent, name }
-                if self.io.config.caches
-                    && self.level() >= FILE_QUERIES_SINCE
-                    && self.cache.shuffle_prefetch.on_lookup_miss() =>
+                if self.io.config.caches && self.cache.shuffle_prefetch.on_lookup_miss() =>
             {
                 Query::LookupFile { parent, name }
             }

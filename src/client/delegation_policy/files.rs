@@ -39,10 +39,6 @@ impl FileAccounts {
         self.renew(now, file).settle(cost);
     }
 
-    pub(super) fn forget(&mut self, file: InodeId) {
-        self.0.remove(&file);
-    }
-
     fn renew(&mut self, now: Time, file: InodeId) -> &mut Price {
         let price = self.price(now, file);
         if self.0.len() >= FILES_MAX && !self.0.contains_key(&file) {

@@ -93,11 +93,6 @@ impl DelegationPolicy {
         self.files.on_local_change(file);
     }
 
-    /// Called when a write cannot proceed without the delegation, whatever that costs.
-    pub(crate) fn on_file_required(&mut self, file: InodeId) {
-        self.files.forget(file);
-    }
-
     pub(crate) fn on_file_recalled(&mut self, now: Time, file: InodeId, keep: Delegation) {
         self.files.on_recalled(now, file, keep);
     }

@@ -9,10 +9,10 @@
 //! that. If they went to the cluster instead, a busy file would never return to local locking.
 
 use dfs_proto::limits;
+use dfs_proto::posix::locks::DELEGATED_LOCKS_MAX;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::DELEGATED_LOCKS_MAX;
 use dfs_proto::wire::namespace::{LockWait, Query, QueryReply, SetLock};
 
 use super::{Attempt, LocalOutcome, LockEvent, Locks, OwnerKey, OwnerRequests, Stage};

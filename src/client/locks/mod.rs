@@ -20,11 +20,11 @@ mod shared;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::limits;
+use dfs_proto::posix::locks::LOCK_DELEGATION_KEY;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockOwner, LockRange, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::LOCK_DELEGATION_KEY;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, Query, SetLock};
 

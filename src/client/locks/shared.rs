@@ -12,10 +12,10 @@
 use std::collections::VecDeque;
 
 use dfs_proto::limits;
+use dfs_proto::posix::locks::LOCK_DELEGATION_KEY;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::{LOCK_DELEGATION_KEY, LOCK_DELEGATIONS_SINCE};
 use dfs_proto::wire::namespace::LockWait;
 
 use super::demand::Demand;
@@ -60,7 +60,7 @@ impl Locks {
         ino: InodeId,
         kind: LockKind,
     ) {
-        if !cluster.io.config.caches || cluster.level() < LOCK_DELEGATIONS_SINCE {
+        if !cluster.io.config.caches {
             return;
         }
         let may_request = !cluster.cache.delegations.holds_write(ino)

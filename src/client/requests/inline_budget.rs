@@ -3,7 +3,7 @@
 //! Sending a small write in its commit saves a round trip, but the leader must pass it on to every
 //! metadata node. So when the leader reports a backlog, the client uploads chunks for a while.
 //! Renames do not wait for their commit, so their data also has a window, which grows as in TCP's
-//! slow start. Under an older leader, only that window applies.
+//! slow start.
 
 use std::time::Duration;
 

@@ -35,11 +35,10 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
+use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
-use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::internal::relinks::Relinks;
-use dfs_proto::wire::internal::{Freshness, INSPECTIONS_SINCE};
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
 
@@ -234,7 +233,6 @@ pub(crate) struct Requests {
     described: Term,
     /// Whether `SetRevokeDelay` is in flight or has succeeded.
     is_revoke_delay_sent: bool,
-    was_revoke_delay_refused: bool,
     /// Whether `SetReconnecting` is in flight or has succeeded.
     is_reconnecting_sent: bool,
     /// Set from a long pause of a reconnecting client until the next renewal. Operations wait
@@ -318,7 +316,7 @@ impl Requests {
     ) {
         let deadline = io.now + io.timeouts.for_op(&op);
         let after_entry = self.journal.last_before_op(&op, write_set.as_ref());
-        let follows_batch = after_entry.is_some() && self.may_follow_batch(io, &op);
+        let follows_batch = after_entry.is_some() && self.may_follow_batch(&op);
         let pending = Pending::new(Body::Op(op), Target::Leader, purpose, deadline);
         self.start(io, Pending { write_set, follows_batch, after_commit, ..pending }, after_entry);
     }
@@ -666,8 +664,7 @@ impl Requests {
                     pending.body,
                     Body::Plain(Request::Query(Query::Lookup { .. } | Query::LookupFile { .. }))
                 );
-                let is_known = io.map.as_ref().is_some_and(|map| map.level >= PATIENCE_SINCE);
-                if is_lookup && is_known && io.environment.rechecks_lookups {
+                if is_lookup && io.environment.rechecks_lookups {
                     pending.inspection = Some(Freshness::Entry);
                 }
             }
@@ -728,9 +725,8 @@ impl Requests {
                 self.session.renewal(self.committing_recalls.clone())
             }
             Body::Plain(Request::Query(query)) => {
-                let is_known = io.map.as_ref().is_some_and(|map| map.level >= INSPECTIONS_SINCE);
                 let is_read = !matches!(query, Query::SaveNow(_) | Query::LeaveLockQueue { .. });
-                match pending.inspection.filter(|_| is_known && is_read) {
+                match pending.inspection.filter(|_| is_read) {
                     Some(freshness) => Request::Inspect { query: query.clone(), freshness },
                     None => Request::Query(query.clone()),
                 }
@@ -869,7 +865,7 @@ impl Requests {
 
     pub(crate) fn open_session(&mut self, io: &mut Io) {
         if io.phase == Phase::Opening {
-            let request = match Self::negotiated_kind(io) {
+            let request = match io.environment.kind {
                 SessionKind::System => Request::OpenSession { is_caching: io.config.caches },
                 kind => Request::OpenLibrarySession(kind == SessionKind::Reconnecting),
             };
@@ -912,7 +908,7 @@ impl Requests {
 
     /// Lets the next renewal repeat a description that did not reach the leader.
     pub(crate) fn on_described(&mut self, result: Result<Response, Status>) {
-        if result.is_err_and(|status| status != Status::NotSupported) {
+        if result.is_err() {
             self.describe_again();
         }
     }

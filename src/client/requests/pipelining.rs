@@ -2,7 +2,7 @@
 //! the journal batch or commit that it depends on.
 
 use dfs_proto::internal::SharingBug;
-use dfs_proto::wire::internal::pipelining::{Dependency, PIPELINING_SINCE, Pipelined, SentCommit};
+use dfs_proto::wire::internal::pipelining::{Dependency, Pipelined, SentCommit};
 use dfs_proto::wire::namespace::Op;
 
 use super::journal::Journal;
@@ -10,18 +10,12 @@ use super::{Pending, RequestPurpose, Requests};
 use crate::ids::{CallId, RequestId};
 use crate::io::Io;
 
-pub(crate) fn is_supported(io: &Io) -> bool {
-    io.map.as_ref().is_some_and(|map| map.level >= PIPELINING_SINCE)
-}
-
 impl Requests {
     /// Whether the operation need not wait for the reply to a batch. The leader chooses its recalls
     /// before it has applied that batch, so no entry there may change which inodes the names have.
-    pub(super) fn may_follow_batch(&self, io: &Io, op: &Op) -> bool {
+    pub(super) fn may_follow_batch(&self, op: &Op) -> bool {
         let is_unchanged = |directory| self.journal.last_entry_of(directory).is_none();
-        Pipelined::is_possible(op)
-            && is_supported(io)
-            && op.footprint().directories().all(is_unchanged)
+        Pipelined::is_possible(op) && op.footprint().directories().all(is_unchanged)
     }
 
     /// Sends the operations that have waited only for the batch to be on its way.

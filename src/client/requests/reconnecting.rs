@@ -3,7 +3,6 @@
 //! A call in such a session fails with `SessionGone` only if it is safe to repeat.
 
 use dfs_proto::status::Status;
-use dfs_proto::wire::internal::library::LIBRARY_SESSIONS_SINCE;
 use dfs_proto::wire::message::{Request, Response};
 
 use super::{RequestPurpose, Requests, Target};
@@ -12,15 +11,9 @@ use crate::ids::CallId;
 use crate::io::Io;
 
 impl Requests {
-    /// The kind of the session, as far as the cluster's protocol level can express it.
-    pub(super) fn negotiated_kind(io: &Io) -> SessionKind {
-        let is_known = io.map.as_ref().is_some_and(|map| map.level >= LIBRARY_SESSIONS_SINCE);
-        if is_known { io.environment.kind } else { SessionKind::System }
-    }
-
     /// Tells the leader, once, that this client reconnects.
     pub(crate) fn set_reconnecting(&mut self, io: &mut Io) {
-        let is_due = io.is_ready() && Self::negotiated_kind(io) == SessionKind::Reconnecting;
+        let is_due = io.is_ready() && io.environment.kind == SessionKind::Reconnecting;
         if is_due && !std::mem::replace(&mut self.is_reconnecting_sent, true) {
             let request = Request::SetReconnecting;
             self.send_request(io, request, Target::Leader, RequestPurpose::SetReconnecting);

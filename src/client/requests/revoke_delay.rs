@@ -7,7 +7,7 @@ use super::{RequestPurpose, Requests, Target};
 use crate::io::Io;
 
 impl Requests {
-    /// Called when the session opens, and after each renewal in case the cluster was too old.
+    /// Called when the session opens, and after each renewal in case the request has failed.
     pub(crate) fn set_revoke_delay(&mut self, io: &mut Io) {
         if let Some(delay) = io.environment.revoke_after
             && !self.is_revoke_delay_sent
@@ -20,9 +20,5 @@ impl Requests {
 
     pub(crate) fn on_revoke_delay_set(&mut self, result: Result<Response, Status>) {
         self.is_revoke_delay_sent = result.is_ok();
-        if result == Err(Status::NotSupported) && !self.was_revoke_delay_refused {
-            self.was_revoke_delay_refused = true;
-            tracing::warn!("revoke_after has no effect until the cluster has protocol level 27");
-        }
     }
 }

@@ -13,7 +13,7 @@ use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{NodeId, Term};
-use dfs_proto::wire::message::{LEADER_ANNOUNCED_SINCE, Request};
+use dfs_proto::wire::message::Request;
 
 use super::{Requests, Target};
 use crate::io::{Io, Timer, Waiter};
@@ -24,8 +24,8 @@ const STANDBY_INTERVAL: Duration = Duration::from_secs(limits::LINK_IDLE_MAX.as_
 impl Requests {
     /// Opens the standby connections, or sends keepalives on them.
     pub(crate) fn keep_standby_links(&mut self, io: &mut Io) {
-        let map = io.map.as_ref().filter(|map| map.level >= LEADER_ANNOUNCED_SINCE);
-        let standbys = map.map(|map| self.router.choose_standbys(map)).unwrap_or_default();
+        let standbys =
+            io.map.as_ref().map(|map| self.router.choose_standbys(map)).unwrap_or_default();
         for &node in standbys {
             let Some(peer) = io.peer(node) else { continue };
             let timeout = limits::ATTEMPT_TIMEOUT;

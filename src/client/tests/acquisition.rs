@@ -13,9 +13,6 @@ fn child(index: u64) -> InodeId {
 /// A client of a cluster in which `PARENT` has `count` empty files, named by their index.
 fn with_children(count: u64) -> World {
     let mut world = World::with_writeback();
-    world.map.epoch = Epoch(2);
-    world.map.level = Level::OWN;
-    world.notice(Notice::Map(world.map.clone()));
     world.files.insert(PARENT, File::default());
     for index in 0..count {
         world.names.insert(name(&index.to_string()), child(index));

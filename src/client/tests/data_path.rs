@@ -55,7 +55,7 @@ fn small_writes_that_are_submitted_together_share_requests() {
             if offset == 2 * index));
     }
     let requests = WRITES.div_ceil(limits::WRITE_PATCHES_MAX as u64);
-    let writes = world.count(|it| matches!(it, Request::Namespace { op: Op::Write { .. }, .. }));
+    let writes = world.count(super::writeback::is_write_through);
     assert_eq!(writes as u64, requests);
     let stored = world.read(0, 2 * WRITES).unwrap();
     assert!(stored.iter().step_by(2).copied().eq(1..=WRITES as u8));
@@ -624,7 +624,9 @@ fn write_fails_if_compaction_stays_out_of_space() {
         assert_eq!(world.refusals, []);
         result
     };
-    assert_eq!(write(&mut world, &[Status::Busy, Status::NoSpace]), Err(Status::NoSpace));
+    // The client tries a compaction, a rewrite of the slot, an inline write and a chunk.
+    let refusals = [&[Status::Busy][..], &[Status::NoSpace; 4]].concat();
+    assert_eq!(write(&mut world, &refusals), Err(Status::NoSpace));
     assert_eq!(write(&mut world, &[Status::Busy, Status::FreeingSpace]), Ok(()));
     let forever =
         [Status::Busy, Status::FreeingSpace].repeat(crate::requests::RETRIES_MAX as usize);

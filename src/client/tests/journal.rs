@@ -20,7 +20,6 @@ fn put(world: &mut World, ino: InodeId, bytes: impl AsRef<[u8]>) {
 /// A client with one delegated directory.
 fn with_delegated_directory() -> (World, InodeId) {
     let mut world = World::with_writeback();
-    world.raise_level();
     let directory = world.create_delegated(DIRECTORY, "own", NewKind::Directory);
     (world, directory)
 }
@@ -208,13 +207,6 @@ fn large_file_is_committed_before_rename() {
     world.confirm_invalidations();
     world.wait(renamed).unwrap();
     assert!(world.files[&ino].size > 0 && world.core.dirty_files().is_empty());
-}
-
-#[test]
-fn older_cluster_gets_no_journal() {
-    let mut world = World::with_writeback();
-    let reply = world.call(super::metadata::create_in(DIRECTORY, "own", NewKind::Directory, true));
-    assert!(matches!(reply, Ok(Reply::Op(OpReply::Entry { write_granted: false, .. }))));
 }
 
 /// A file's last commit normally returns its delegation. Here the data travels with the rename, so
@@ -420,7 +412,7 @@ fn entries_of_returned_new_directory_are_invalidated() {
 fn call_is_not_starved_by_later_directory_acquisitions() {
     let mut cluster = cluster();
     (cluster.io.phase, cluster.io.config.writeback) = (Phase::Ready, true);
-    cluster.io.map = Some(ClusterMap { level: Level::OWN, ..World::with_writeback().map });
+    cluster.io.map = Some(World::with_writeback().map.clone());
     let acquire = |cluster: &mut Cluster, ino| {
         cluster.request_write(ino, FileKind::Directory);
         cluster.acquisitions.contains(ino)

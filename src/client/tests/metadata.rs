@@ -525,7 +525,6 @@ fn late_reply_does_not_resurrect_unlinked_entry() {
 
 fn unlink_before_reply_to(query: Call) {
     let mut world = World::with_writeback();
-    world.raise_level();
     let ino = world.create_delegated(DIRECTORY, "f", NewKind::File);
     // The directory is delegated, but the file's attributes are not cached.
     let cache = &mut world.core.cluster.cache;

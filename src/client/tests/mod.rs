@@ -20,6 +20,8 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::access::{self, Access};
 use dfs_proto::wire::batch::{Change, NewName, StoredName};
+use dfs_proto::wire::internal::CompressedUpload;
+use dfs_proto::wire::internal::pipelining::Pipelined;
 use dfs_proto::wire::internal::relinks::Relinks;
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{
@@ -117,6 +119,16 @@ struct World {
     last_entry: u64,
     /// Refuses the first entry of the next batch with this status.
     refused_entry: Option<Status>,
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for (node, request) in &self.log[self.log.len().saturating_sub(20)..] {
+                eprintln!("to node {node}: {:.200}", format!("{request:?}"));
+            }
+        }
+    }
 }
 
 const INO: InodeId = InodeId(5);
@@ -298,7 +310,7 @@ impl World {
                     lane: hello.lane,
                     expect: None,
                     token: SessionToken::default(),
-                    level: Level::FIRST,
+                    level: Level::OWN,
                 };
                 self.core.on_link(self.now, LinkEvent::Up { link, peer });
             }
@@ -306,6 +318,7 @@ impl World {
             LinkAction::Send { link, frame } => {
                 let Some(&index) = self.links.get(&link) else { return };
                 let Body::Request(request) = frame.body else { panic!("expected a request") };
+                let request = unwrapped(request);
                 self.log.push((index, request.clone()));
                 if self.nodes[index].unresponsive {
                     return;
@@ -357,11 +370,13 @@ impl World {
             Request::Map { known } => {
                 Response::Map((known < epoch).then(|| ClusterMap { cluster, ..self.map.clone() }))
             }
-            Request::Put { .. } if node.busy => return fail(Status::Busy),
-            Request::Put { hash, .. } if node.full && !node.chunks.contains_key(&hash) => {
+            Request::Put { .. } | Request::PutGranted(_) if node.busy => return fail(Status::Busy),
+            Request::Put { hash, .. } | Request::PutGranted(CompressedUpload { hash, .. })
+                if node.full && !node.chunks.contains_key(&hash) =>
+            {
                 return fail(Status::Full);
             }
-            Request::Put { hash, .. } => {
+            Request::Put { hash, .. } | Request::PutGranted(CompressedUpload { hash, .. }) => {
                 assert_eq!(ChunkHash::of(&payload), hash);
                 node.chunks.insert(hash, payload);
                 Response::Receipt { node: NodeId(index as u64 + 100) }
@@ -398,6 +413,8 @@ impl World {
             Request::OpenSession { .. }
             | Request::EndSession
             | Request::Recalled { .. }
+            | Request::RecallProgress { .. }
+            | Request::WriteRefused
             | Request::ReturnDelegations { .. } => Response::Done,
             Request::Renew { .. } => Response::Renewed {
                 term: Term(self.term),
@@ -477,8 +494,8 @@ impl World {
             return Err(status);
         }
         match op {
-            Op::Write { .. } if self.space_available == 0 => Err(Status::NoSpace),
-            Op::Write { .. } if self.is_slot_full => Err(Status::Busy),
+            Op::Write { .. } | Op::WriteIf(_) if self.space_available == 0 => Err(Status::NoSpace),
+            Op::Write { .. } | Op::WriteIf(_) if self.is_slot_full => Err(Status::Busy),
             Op::Write { ino, patches, chunks, .. }
             | Op::WriteIf(WriteIf { ino, patches, chunks, .. }) => {
                 self.take_chunks(&chunks)?;
@@ -724,6 +741,16 @@ impl World {
     fn count(&self, wanted: impl Fn(&Request) -> bool) -> usize {
         self.log.iter().filter(|(_, request)| wanted(request)).count()
     }
+}
+
+/// The fake leader has one client and receives in order, so freshness and dependencies always hold.
+fn unwrapped(mut request: Request) -> Request {
+    match &mut request {
+        Request::Inspect { query, .. } => return Request::Query(query.clone()),
+        Request::Namespace { op, .. } => _ = Pipelined::unwrap(op),
+        _ => {}
+    }
+    request
 }
 
 fn inodes_in_query_reply(answer: &QueryReply) -> Vec<InodeId> {

@@ -71,7 +71,10 @@ fn sync_reports_lack_of_space_long_before_the_timeout() {
 fn upload_waits_for_unreachable_nodes_but_not_for_full_ones() {
     let mut world = World::new();
     world.nodes.iter_mut().for_each(|node| node.full = true);
-    assert_eq!(failure(&mut world, 120, chunk_write()), (Status::NoSpace, 3));
+    // The leader grants space, so the client gives the nodes time to free it.
+    assert_eq!(failure(&mut world, 120, chunk_write()), (Status::NoSpace, 13));
+    world.space_available = 0;
+    assert_eq!(failure(&mut world, 120, chunk_write()), (Status::NoSpace, 0));
 
     let mut world = World::new();
     world.kill(1);

@@ -19,7 +19,7 @@ pub(super) fn is_commit(request: &Request) -> bool {
 }
 
 pub(super) fn is_write_through(request: &Request) -> bool {
-    matches!(request, Request::Namespace { op: Op::Write { .. }, .. })
+    matches!(request, Request::Namespace { op: Op::Write { .. } | Op::WriteIf(_), .. })
 }
 
 pub(super) fn is_returning_commit(request: &Request) -> bool {
@@ -49,12 +49,6 @@ impl World {
         let mut world = World::start(true, true);
         world.run_for(Duration::from_millis(10));
         world
-    }
-
-    /// Tells the client that the cluster has the latest protocol level, so that it may journal.
-    pub(super) fn raise_level(&mut self) {
-        (self.map.epoch, self.map.level) = (Epoch(2), Level::OWN);
-        self.notice(Notice::Map(self.map.clone()));
     }
 
     /// A writeback client with one open, write-delegated file.
@@ -216,7 +210,6 @@ fn pinned_delegation_is_not_returned_with_commit() {
 #[test]
 fn local_setattr_checks_owner() {
     let (mut world, ino) = World::with_file();
-    world.raise_level();
     world.call(stat(ino)).unwrap();
     let before = world.count(is_operation);
     for (required_owner, refusal) in

@@ -16,7 +16,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId};
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Op, OpReply};
-use dfs_proto::wire::quota::{AdjustCredit, CREDIT_SINCE, QuotaUsage, SESSION_CREDITS_MAX};
+use dfs_proto::wire::quota::{AdjustCredit, QuotaUsage, SESSION_CREDITS_MAX};
 
 use super::dirty::DirtyFiles;
 use super::reservation::ReserveOutcome;
@@ -117,9 +117,6 @@ impl Credits {
         quota: InodeId,
         cost: QuotaUsage,
     ) -> ReserveOutcome {
-        if cluster.level() < CREDIT_SINCE {
-            return ReserveOutcome::Reserved; // The quota keeps a fixed headroom for this session.
-        }
         let now = cluster.now();
         let all = &mut self.by_quota;
         if !REQUEST_MAX.covers(cost)

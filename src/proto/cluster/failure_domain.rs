@@ -2,8 +2,7 @@
 //!
 //! This is the only definition. The cluster map stores each member's domain as its `zone` (see
 //! [`Member::with_default_zone`]), so placement, repair, voter selection and the client's `fsync`
-//! compare that field. Use [`FailureDomain::of`] where the field may be empty: in status reports,
-//! and in clusters below [`HOST_ZONES_SINCE`](super::map::HOST_ZONES_SINCE).
+//! compare that field. Use [`FailureDomain::of`] where the field may be empty, as in status reports.
 
 use std::fmt;
 

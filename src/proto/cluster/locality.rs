@@ -2,11 +2,7 @@
 //! crosses its link. That node takes the place of one hashed target.
 
 use crate::cluster::map::ClusterMap;
-use crate::level::Level;
 use crate::types::NodeId;
-
-/// First protocol level with local replicas, `Request::Crowded` and `Request::PaceRebalancing`.
-pub const LOCALITY_SINCE: Level = Level::new(27);
 
 /// The one of a chunk's hashed `targets` that a replica on `local` replaces: that node itself, one
 /// in its zone, or else the last that is not among the `holders`. The replicas therefore span as

@@ -23,18 +23,9 @@ pub(crate) const STILL_FORMING: &str = "the cluster is still forming";
 /// Minimum memory budget of a node for the namespace.
 pub const NAMESPACE_BYTES_MIN: u64 = 64 << 20;
 
-/// First protocol level with data nodes. Below it, every member replicates the namespace.
-pub const DATA_NODES_SINCE: Level = Level::new(16);
-
-/// First protocol level at which a member's zone defaults to its host.
-pub const HOST_ZONES_SINCE: Level = Level::new(23);
 /// Prefix of per-host default zones. `--zone` rejects spaces, so user-defined zones cannot collide
 /// with them.
 const HOST_ZONE_PREFIX: &str = "host ";
-
-/// First protocol level at which absent members count toward the capacity until they are retired,
-/// that is, no longer expected to return.
-pub const RETIREMENT_SINCE: Level = Level::new(23);
 
 /// How many live successors in the ID ring are considered when choosing a member's monitor.
 const MONITOR_DISTANCE_MAX: usize = 16;
@@ -82,10 +73,9 @@ impl Member {
         ip.map_or(name, |ip| ip.to_string())
     }
 
-    /// Assigns a per-host zone if the member has none and the cluster's `level` supports it. The
-    /// zone is stored in the map, so older clients also spread replicas across hosts.
-    pub fn with_default_zone(mut self, level: Level) -> Member {
-        if level >= HOST_ZONES_SINCE && self.zone.is_empty() {
+    /// Assigns a per-host zone if the member has none.
+    pub fn with_default_zone(mut self) -> Member {
+        if self.zone.is_empty() {
             // Hash the host name, since it may exceed the length limit for zones.
             let hash = ChunkHash::of(self.host().as_bytes());
             let key = u64::from_le_bytes(*hash.0.first_chunk().expect("a hash has 32 bytes"));
@@ -99,10 +89,9 @@ impl Member {
         if self.zone.starts_with(HOST_ZONE_PREFIX) { "" } else { &self.zone }
     }
 
-    /// The node's memory budget for the namespace below protocol level 25, from which on it is
-    /// doubled: a quarter of its contributed memory, with a minimum that keeps small test clusters
-    /// usable. A vote-only node contributes no memory, and gets a fixed budget of eight times the
-    /// minimum.
+    /// The unit of the node's memory budgets for the namespace: a quarter of its contributed memory,
+    /// with a minimum that keeps small test clusters usable. A vote-only node contributes no memory,
+    /// and gets eight times the minimum.
     pub fn namespace_share(&self) -> u64 {
         match self.memory {
             0 => 8 * NAMESPACE_BYTES_MIN,
@@ -194,9 +183,6 @@ impl ClusterMap {
     /// third-largest node. Dead members are included, so that restarting a large node does not
     /// lower the threshold.
     pub fn preferred_voter_share(&self) -> u64 {
-        if self.level < DATA_NODES_SINCE {
-            return 0;
-        }
         let mut shares: Vec<u64> = self.members.iter().map(Member::namespace_share).collect();
         shares.sort_unstable();
         shares.iter().rev().take(limits::VOTERS).next_back().map_or(0, |share| share / 2)
@@ -225,9 +211,8 @@ impl ClusterMap {
         }
         let seats = |per_zone| zones.values().map(|&nodes| nodes.min(per_zone)).sum::<usize>();
         let survives_zone_loss = |voters: usize| seats(voters / 2) >= voters;
-        let prefers_three = self.level >= HOST_ZONES_SINCE
-            && survives_zone_loss(limits::VOTERS)
-            && !survives_zone_loss(limits::VOTERS_MAX);
+        let prefers_three =
+            survives_zone_loss(limits::VOTERS) && !survives_zone_loss(limits::VOTERS_MAX);
         if prefers_three { limits::VOTERS } else { limits::VOTERS_MAX }
     }
 
@@ -372,9 +357,9 @@ mod tests {
 
     #[test]
     fn spellings_of_one_host_share_a_zone() {
-        let zone = |address: &str, level| {
+        let zone = |address: &str| {
             let member = map(2, 1, 1).members.remove(0);
-            Member { address: address.parse().unwrap(), ..member }.with_default_zone(level).zone
+            Member { address: address.parse().unwrap(), ..member }.with_default_zone().zone
         };
         let hosts = [
             &["a.example:1", "A.Example.:2"][..],
@@ -385,10 +370,9 @@ mod tests {
         ];
         for (one, other) in hosts.iter().flat_map(|one| hosts.map(|other| (one, other))) {
             for address in *one {
-                assert_eq!(zone(address, Level::OWN) == zone(other[0], Level::OWN), *one == other);
+                assert_eq!(zone(address) == zone(other[0]), *one == other);
             }
         }
-        assert_eq!(zone("a.example:1", Level::new(22)), "");
     }
 
     #[test]
@@ -450,7 +434,7 @@ mod tests {
     #[test]
     fn small_nodes_are_not_voter_candidates() {
         let mut map = map(2, 20, 3);
-        (map.level, map.metadata_nodes) = (DATA_NODES_SINCE, map.voters.clone());
+        map.metadata_nodes = map.voters.clone();
         let memory = |id: NodeId| if id.0 <= 3 { 256 << 30 } else { 8 << 30 };
         map.members.iter_mut().for_each(|member| member.memory = memory(member.id));
         let large = |map: &ClusterMap| {
@@ -465,8 +449,6 @@ mod tests {
         assert!(map.why_degraded().unwrap().ends_with("start 1 more node"));
         map.members[19].memory = 0;
         assert_eq!(large(&map), 4, "a vote-only node is a preferred voter");
-        map.level = Level::FIRST;
-        assert_eq!((large(&map), map.voters_wanted()), (20, 5), "older levels ignore node size");
     }
 
     #[test]

@@ -19,7 +19,6 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
 use crate::cluster::map::{ClusterMap, Member};
-use crate::level::Level;
 use crate::random::Random;
 use crate::types::{Address, ChunkHash, ClusterId, Epoch, NodeId};
 
@@ -29,8 +28,6 @@ pub const PLACEMENT_GROUPS: u32 = 4096;
 /// Number of placement groups in a large cluster. [`PlacementTable`] need not cache them all,
 /// because a scan in hash order visits the groups one at a time.
 pub const MANY_GROUPS: u32 = 1 << 16;
-/// First protocol level that supports [`MANY_GROUPS`].
-const MANY_GROUPS_SINCE: Level = Level::new(22);
 /// Maximum number of storage nodes over which [`PLACEMENT_GROUPS`] spread evenly enough.
 pub const FEW_GROUPS_NODES_MAX: usize = 16;
 
@@ -56,9 +53,7 @@ pub fn group_of(hash: &ChunkHash) -> PlacementGroup {
 
 /// Whether the cluster is large enough for [`MANY_GROUPS`] but has not switched yet.
 pub fn lacks_groups(map: &ClusterMap) -> bool {
-    map.level >= MANY_GROUPS_SINCE
-        && !map.has_many_groups
-        && map.storage_nodes().count() > FEW_GROUPS_NODES_MAX
+    !map.has_many_groups && map.storage_nodes().count() > FEW_GROUPS_NODES_MAX
 }
 
 /// Ranks all storage nodes for a group. With R replicas, the first R are its placement targets. The

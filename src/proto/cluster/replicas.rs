@@ -9,17 +9,12 @@
 //! configured for 3, and `rsync -X` would remove inherited counts.
 
 use crate::cluster::map::ClusterMap;
-use crate::level::Level;
 use crate::limits;
 use crate::status::Status;
 pub use crate::types::Replicas;
 
 /// The extended attribute that holds the count, in decimal.
 pub const REPLICAS_ATTRIBUTE: &[u8] = b"user.dfs.replicas";
-
-/// First protocol level with per-directory replica counts. At lower levels, nodes would store the
-/// attribute like any other, without effect.
-pub const REPLICAS_SINCE: Level = Level::new(16);
 
 impl Replicas {
     /// Parses the attribute value. Fails with `InvalidArgument`.
@@ -47,9 +42,8 @@ impl Replicas {
     }
 
     /// Number of replicas that must exist before a commit may reference a chunk. It never exceeds
-    /// the cluster default, because older clients write no more replicas than that, and the
-    /// capacity calculation guarantees space for no more. Background repair adds the remaining
-    /// replicas.
+    /// the cluster default, because the capacity calculation guarantees space for no more.
+    /// Background repair adds the remaining replicas.
     pub fn required(self, map: &ClusterMap) -> usize {
         self.needed(map).min(map.replicas_needed())
     }

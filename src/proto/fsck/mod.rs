@@ -7,7 +7,6 @@
 //! disappears or persists with no concurrent change. Namespace-wide totals can be verified only if
 //! nothing changes during a whole scan; the report says whether they were.
 
-mod garbage;
 mod ledger;
 pub(crate) mod paths;
 
@@ -44,14 +43,6 @@ pub trait Probe {
     /// The leader's status report. Without one, the check does not look for uncollected garbage.
     fn status(&mut self) -> Result<Option<StatusReport>, Status> {
         Ok(None)
-    }
-    /// Whether the inode is known to have a link.
-    fn is_linked(&mut self, _ino: InodeId) -> bool {
-        true
-    }
-    /// Like [`Self::is_linked`], for a probe whose query can fail. The checker calls only this one.
-    fn try_is_linked(&mut self, ino: InodeId) -> Result<bool, Status> {
-        Ok(self.is_linked(ino))
     }
 }
 
@@ -165,7 +156,7 @@ fn run_once(probe: &mut impl Probe, timeout: Duration) -> Result<Report, Status>
     run.check_nodes()?;
     run.wait_for_repair(timeout)?;
     run.find_lost_files()?;
-    run.find_garbage(timeout)?;
+    run.find_garbage()?;
     Ok(run.report)
 }
 
@@ -176,7 +167,6 @@ struct OpenFindings {
     unreferenced: BTreeMap<NodeId, Vec<Upload>>,
     under_replicated: BTreeSet<ChunkHash>,
     unreadable: BTreeSet<ChunkHash>,
-    removed_directories: Vec<InodeId>,
 }
 
 impl OpenFindings {
@@ -252,7 +242,6 @@ impl<P: Probe> Checker<'_, P> {
                 self.report.add_error(describe(&flaw.at), flaw.rule.violation_message().into());
             }
             if first {
-                self.note_removed_directories(&slice);
                 self.report.inodes += slice.inodes;
                 self.report.orphans += slice.orphans;
                 self.report.names += slice.names;
@@ -521,16 +510,22 @@ impl<P: Probe> Checker<'_, P> {
         Ok(())
     }
 
+    /// Reports the deleted files and directories whose space the leader fails to reclaim.
+    fn find_garbage(&mut self) -> Result<(), Status> {
+        let count = self.probe.status()?.map_or(0, |status| status.findings.leaked_inodes);
+        if count > 0 {
+            let what = format!(
+                "{count} or more deleted files or directories are not being freed; see `dfs status`"
+            );
+            self.report.add_error(GARBAGE.into(), what);
+        }
+        Ok(())
+    }
+
     /// Adds the paths of the wanted files to the report.
     fn resolve_paths(&mut self, wanted: &[InodeId]) -> Result<(), Status> {
         let visible = |after| Check::VisibleNames { after, wanted: wanted.to_vec() };
-        let entries = match paths::scan_names(|check| self.query_leader(check), visible) {
-            Err(Status::NotSupported) => paths::scan_names(
-                |check| self.query_leader(check),
-                |after| Check::Names { after, wanted: wanted.to_vec() },
-            )?,
-            entries => entries?,
-        };
+        let entries = paths::scan_names(|check| self.query_leader(check), visible)?;
         let max = ITEMS_MAX - self.report.lost_files.len();
         let (paths, unlinked) = paths::resolve(&entries, wanted, max);
         self.report.lost_files.extend(paths);

@@ -27,17 +27,13 @@ pub(super) fn scan_names(
     }
 }
 
-/// Returns up to `max` paths of the temporary files of atomic writes, outside snapshots. The leader
-/// of an earlier release reports none.
+/// Returns up to `max` paths of the temporary files of atomic writes, outside snapshots. Releases
+/// before 0.5.0 could leave such files behind.
 pub fn temporary_files(
     leader: impl FnMut(Check) -> Result<Checked, Status>,
     max: usize,
 ) -> Result<Vec<Vec<u8>>, Status> {
-    let mut entries =
-        match scan_names(leader, |after| Check::VisibleNames { after, wanted: vec![] }) {
-            Err(Status::NotSupported) => Vec::new(),
-            entries => entries?,
-        };
+    let mut entries = scan_names(leader, |after| Check::VisibleNames { after, wanted: vec![] })?;
     entries.retain(|entry| entry.name != Name::snapshots());
     let files = entries.iter().filter(|entry| is_temporary_name(entry.name.as_bytes()));
     let mut files = Vec::from_iter(files.map(|entry| entry.ino));

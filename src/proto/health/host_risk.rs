@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::plural::count;
 use crate::cluster::failure_domain::FailureDomain;
-use crate::cluster::map::{HOST_ZONES_SINCE, MemberState};
+use crate::cluster::map::MemberState;
 use crate::wire::message::{MemberReport, StatusReport};
 
 /// Silence after which `HOST_RISK` no longer counts on a member, although it has not been declared
@@ -40,10 +40,6 @@ pub(super) fn host_risk(report: &StatusReport) -> Option<String> {
             "{} is not responding; stop no other host until it is back or has been replaced",
             node.member.address
         ));
-    }
-    // A cluster in mid-upgrade cannot spread across hosts yet.
-    if report.metadata.level < HOST_ZONES_SINCE {
-        return None;
     }
     unprotected_host(&hosts).or_else(|| essential_domain(report, &domains))
 }
@@ -119,7 +115,7 @@ mod tests {
     use super::*;
     use crate::cluster::map::Member;
     use crate::health::tests::healthy;
-    use crate::level::Level;
+
     use crate::types::Address;
 
     /// A report with one node per word, given as `HOST` or `HOST/ZONE`. The first three vote.
@@ -133,7 +129,6 @@ mod tests {
             MemberReport { member, voter: port < 3, ..template.clone() }
         };
         report.members = (0..).zip(layout.split(' ')).map(node).collect();
-        report.metadata.level = Level::OWN;
         report
     }
 
@@ -157,12 +152,10 @@ mod tests {
             ("a/x b/x c/x c/x", "all nodes are in zone x, so host c"),
             ("a/x b/y c/x d/y e/x f/y", "losing zone x"),
         ] {
-            let mut report = report(layout);
+            let report = report(layout);
             let text = host_risk(&report).unwrap_or_default();
             assert!(text.starts_with(expected), "{layout}: {text}");
             assert_eq!(text.is_empty(), expected.is_empty(), "{layout}: {text}");
-            report.metadata.level = Level::new(22);
-            assert_eq!(host_risk(&report), None, "{layout} in mid-upgrade");
         }
     }
 

@@ -558,10 +558,10 @@ pub mod tests {
     #[test]
     fn reports_mixed_releases() {
         let (sentence, codes) = evaluate(|report| {
-            report.members[1].metadata.level = Level::new(13);
+            report.members[1].metadata.level = Level::OWN;
         });
         assert_eq!((&sentence[..8], codes), ("Healthy:", vec!["MIXED_RELEASES"]));
-        let newer = |node: &mut MemberReport| node.metadata.level = Level::new(13);
+        let newer = |node: &mut MemberReport| node.metadata.level = Level::OWN;
         assert_eq!(evaluate(|report| report.members.iter_mut().for_each(newer)).1.len(), 0);
     }
 

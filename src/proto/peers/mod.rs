@@ -78,6 +78,8 @@ pub enum PeersOutput {
     NodeFound {
         address: Address,
         node: NodeId,
+        /// Unknown if the handshake has failed.
+        level: Option<Level>,
     },
 }
 
@@ -308,7 +310,7 @@ impl Peers {
                 let Some(id) = self.by_link.remove(&link) else { return };
                 if let Some(node) = wrong_node.filter(|node| *node != NO_LISTENER) {
                     let address = self.connections[&id].peer.address.clone();
-                    self.outputs.push_back(PeersOutput::NodeFound { address, node });
+                    self.outputs.push_back(PeersOutput::NodeFound { address, node, level: None });
                 }
                 self.drop_link(now, id, reason);
                 self.connections.get_mut(&id).expect("indexed connections exist").has_exited =
@@ -535,7 +537,11 @@ impl Peers {
             || connection.peer.node.is_some_and(|expected| expected != node);
         if !wrong_cluster && hello.kind == ProcessKind::Node {
             let address = connection.peer.address.clone();
-            self.outputs.push_back(PeersOutput::NodeFound { address, node });
+            self.outputs.push_back(PeersOutput::NodeFound {
+                address,
+                node,
+                level: Some(hello.level),
+            });
         }
         if wrong_cluster || wrong_node {
             return self.close(

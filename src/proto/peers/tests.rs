@@ -21,7 +21,7 @@ fn hello(node: u64) -> Hello {
         lane: Lane::Control,
         expect: None,
         token: SessionToken::default(),
-        level: Level::FIRST,
+        level: Level::OLDEST,
     }
 }
 

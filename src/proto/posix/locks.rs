@@ -30,6 +30,14 @@ pub struct LockRange {
     pub last: u64,
 }
 
+/// The owner key of a *lock delegation*: a shared lock on a whole file, under which the session
+/// grants shared locks of that kind locally. `Notice::LockFree` with this key recalls it. The value
+/// is arbitrary, but unlike any that an application would choose.
+pub const LOCK_DELEGATION_KEY: u64 = 0xd1f5_9c3a_7e41_b86d;
+/// Under a lock delegation, a session grants locks only while it has at most this many on the file.
+/// The log accepts that many from it even if the file's table is full.
+pub const DELEGATED_LOCKS_MAX: usize = 64;
+
 /// A lock owner. `key` is the kernel's ID for the process or open file, and is unique only within
 /// the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -37,6 +45,13 @@ pub struct LockOwner {
     pub kind: LockKind,
     pub session: SessionId,
     pub key: u64,
+}
+
+impl LockOwner {
+    /// Whether this stands for a [lock delegation](LOCK_DELEGATION_KEY).
+    pub fn is_delegation(self) -> bool {
+        self.key == LOCK_DELEGATION_KEY
+    }
 }
 
 /// A granted lock.

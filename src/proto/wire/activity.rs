@@ -6,7 +6,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::activity::Tally;
-use crate::level::{Level, VariantFallback};
 use crate::time::Time;
 use crate::types::NodeId;
 
@@ -56,11 +55,6 @@ operations! {
 }
 
 impl Operation {
-    /// Kinds added after the first protocol level, with their fallbacks, oldest first.
-    pub fn newer() -> &'static [VariantFallback<Operation>] {
-        &[]
-    }
-
     /// Whether this is application traffic, as opposed to cluster housekeeping.
     pub fn is_application_traffic(self) -> bool {
         !matches!(self, Operation::Session | Operation::Copy | Operation::Other)
@@ -88,29 +82,7 @@ pub struct NodeActivity {
     pub history: Vec<Sample>,
 }
 
-impl NodeActivity {
-    /// Merges operation kinds that `level` does not support into their fallbacks.
-    pub fn downgrade(&mut self, level: Level) {
-        self.operations =
-            merge_into_fallbacks(std::mem::take(&mut self.operations), level, Operation::newer());
-    }
-}
-
-fn merge_into_fallbacks(
-    operations: Vec<(Operation, Tally)>,
-    level: Level,
-    newer: &[VariantFallback<Operation>],
-) -> Vec<(Operation, Tally)> {
-    let mut merged: Vec<(Operation, Tally)> = Vec::with_capacity(operations.len());
-    for (kind, tally) in operations {
-        let kind = level.downgrade(kind, newer);
-        match merged.iter_mut().find(|(other, _)| *other == kind) {
-            Some((_, sum)) => sum.merge(&tally),
-            None => merged.push((kind, tally)),
-        }
-    }
-    merged
-}
+impl NodeActivity {}
 
 /// A node's queue depths and delegation counts. Any node may report `log`. The other fields are
 /// nonzero only on the leader.
@@ -167,31 +139,11 @@ pub struct Sample {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
-    use crate::status::Status;
 
     #[test]
     fn all_matches_discriminants() {
         assert!(Operation::ALL.iter().enumerate().all(|(index, of)| *of as usize == index));
-    }
-
-    #[test]
-    fn new_operation_kinds_are_downgraded() {
-        let tally = |failures: u64| {
-            let mut tally = Tally::default();
-            (0..failures).for_each(|_| tally.add(Duration::from_micros(5), Some(Status::Busy)));
-            tally
-        };
-        let all = vec![(Operation::Store, tally(1)), (Operation::Copy, tally(2))];
-        let copy = VariantFallback {
-            word: Operation::Copy,
-            since: Level::new(13),
-            older: Operation::Store,
-        };
-        assert_eq!(merge_into_fallbacks(all.clone(), Level::new(13), &[copy]), all);
-        let merged = merge_into_fallbacks(all, Level::new(12), &[copy]);
-        assert_eq!(merged, [(Operation::Store, tally(3))]);
     }
 }

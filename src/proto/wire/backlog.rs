@@ -1,13 +1,9 @@
 //! Congestion notification for inline data, like ECN in TCP. The leader must pass inline data on to
 //! other nodes. While its log has a backlog, it marks its replies to operations with such data.
 
-use crate::level::Level;
 use crate::limits;
 use crate::wire::batch::{Change, NewName};
 use crate::wire::namespace::{Op, Patch, Source, WriteIf};
-
-/// First protocol level with `Response::Backlogged`.
-pub const BACKLOG_SINCE: Level = Level::new(28);
 
 /// The operation's inline data that could have been uploaded as chunks instead.
 pub fn avoidable_bytes(op: &Op) -> usize {

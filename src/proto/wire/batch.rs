@@ -41,8 +41,7 @@ pub enum Change {
         to_name: Name,
         mode: RenameMode,
     },
-    /// Changes the inode's attributes. Truncation to 0 requires protocol level 16, and extending
-    /// a file level 28. No other change of size is allowed.
+    /// Changes the inode's attributes. The size may only grow, or become 0.
     SetAttributes {
         ino: InodeId,
         set: SetAttributes,
@@ -129,7 +128,7 @@ pub struct Batch {
     pub steps: Vec<JournalEntry>,
     /// Inodes that lose their last link in this batch while the session has them open. Opens and
     /// closes can be reordered, so each inode comes with the sequence number of its last open (see
-    /// `Query::Open`). Older clients send 0 if the inode was opened only by `Op::Create`.
+    /// `Query::Open`).
     pub open_orphans: Vec<(InodeId, u64)>,
 }
 

@@ -4,18 +4,18 @@
 //! any value encoded within a limit also decodes within it, and n bytes never decode to a value
 //! much larger than n. Trailing bytes are an error.
 //!
-//! Messages are encoded at the protocol level of their connection; see [`level::Level::on_link`].
+//! Messages are encoded at the protocol level of their connection; see [`super::extension`].
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use bincode::error::EncodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::level;
 use crate::limits;
 use crate::status::Status;
 use crate::types::Lane;
 use crate::wire::check;
+use crate::wire::extension::NOT_AT_THIS_LEVEL;
 use crate::wire::message::Body;
 
 /// The decode limit, and therefore the largest allocation that malicious input can cause.
@@ -80,7 +80,7 @@ pub fn length<T: Serialize + ?Sized>(value: &T, limit: usize) -> Result<usize, S
 
 fn reason(error: &EncodeError) -> Status {
     match error {
-        EncodeError::OtherString(text) if text == level::NOT_AT_THIS_LEVEL => Status::NotSupported,
+        EncodeError::OtherString(text) if text == NOT_AT_THIS_LEVEL => Status::NotSupported,
         _ => Status::Internal,
     }
 }
@@ -119,87 +119,4 @@ pub fn decode_body(bytes: &[u8], lane: Lane) -> Result<Body, Status> {
     let body = decode(bytes, body_bytes_max(lane))?;
     check::body(&body)?;
     Ok(body)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde::Deserialize;
-
-    use super::*;
-    use crate::level::{Level, Needs, Since};
-
-    /// A type as it was at level 12.
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Old {
-        name: String,
-        mode: OldMode,
-    }
-
-    #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    enum OldMode {
-        Plain(u8),
-    }
-
-    /// The same type, extended at levels 13 and 14.
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    struct New {
-        name: String,
-        mode: NewMode,
-        size: Since<13, u64>,
-        tags: Since<14, Vec<u8>>,
-    }
-
-    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-    enum NewMode {
-        Plain(u8),
-        Shared(Needs<14, u32>),
-    }
-
-    fn new(mode: NewMode) -> New {
-        New { name: "n".into(), mode, size: Since(7), tags: Since(vec![1, 2]) }
-    }
-
-    fn on_link<T: Serialize>(level: u16, value: &T) -> Result<Vec<u8>, Status> {
-        let encoded = Level::new(level).on_link(|| encode(value, 100));
-        assert_eq!(
-            Level::new(level).on_link(|| length(value, 100)),
-            encoded.as_ref().map(Vec::len).map_err(|status| *status)
-        );
-        encoded
-    }
-
-    #[test]
-    fn extended_type_keeps_old_encoding() {
-        let old = Old { name: "n".into(), mode: OldMode::Plain(3) };
-        let new = new(NewMode::Plain(3));
-        let bytes = encode(&old, 100).unwrap();
-        assert_eq!(on_link(12, &new).as_ref(), Ok(&bytes));
-        for (level, size, tags) in [(12, 0, vec![]), (13, 7, vec![]), (14, 7, vec![1, 2])] {
-            let read = New { size: Since(size), tags: Since(tags), ..new.clone() };
-            let bytes = on_link(level, &new).unwrap();
-            assert_eq!(Level::new(level).on_link(|| decode(&bytes, 100)), Ok(read));
-        }
-        let misread = Level::new(13).on_link(|| decode::<New>(&bytes, 100));
-        assert_eq!(misread, Err(Status::Malformed));
-    }
-
-    #[test]
-    fn new_variant_requires_its_level() {
-        let shared = new(NewMode::Shared(Needs(5)));
-        assert_eq!(on_link(13, &shared), Err(Status::NotSupported));
-        let bytes = on_link(14, &shared).unwrap();
-        assert_eq!(Level::new(14).on_link(|| decode(&bytes, 100)), Ok(shared));
-        let early = Level::new(13).on_link(|| decode::<New>(&bytes, 100));
-        assert_eq!(early, Err(Status::Malformed));
-    }
-
-    #[test]
-    fn log_encoding_is_lossless() {
-        let mut out = vec![9];
-        let mut value = new(NewMode::Plain(3));
-        assert_eq!(append(&mut out, &value, 100), Err(Status::NotSupported));
-        assert_eq!(out, [9]);
-        (value.size, value.tags) = Default::default();
-        assert_eq!(decode(&encode(&value, 100).unwrap(), 100), Ok(value));
-    }
 }

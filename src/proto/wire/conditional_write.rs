@@ -3,18 +3,9 @@
 //! Chunks are content-addressed, so equal extents mean equal data. Comparing extents instead of a
 //! version lets clients change different parts of one slot without conflicts.
 
-use crate::level::Level;
 use crate::limits::SLOT_BYTES;
 use crate::types::{ByteRange, ChunkHash};
 use crate::wire::namespace::{Extent, Patch, Source, WriteAt};
-
-/// First protocol level with `Op::WriteIf`.
-pub const WRITE_IF_SINCE: Level = Level::new(27);
-/// First protocol level at which a full cluster refuses only permanent growth, and clients use
-/// `WriteCondition::Rewrite` and `Request::PutGranted` for the rest.
-pub const REWRITES_SINCE: Level = Level::new(27);
-/// First protocol level at which a fragmented slot takes no changes until it is compacted.
-pub const SEALED_SLOTS_SINCE: Level = Level::new(29);
 
 /// The range that the patches cover. `None` unless they are adjacent and within one slot.
 pub fn replaced_range(patches: &[Patch]) -> Option<ByteRange> {

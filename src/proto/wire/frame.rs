@@ -237,7 +237,7 @@ impl Header {
 /// Appends a Hello frame. The request ID carries the sender's protocol level.
 pub fn append_hello(out: &mut Vec<u8>, hello: &Hello, receiver: u64) -> Result<(), Status> {
     let names = Endpoints { cluster: hello.cluster, sender: hello.sender, receiver };
-    let level = hello.level.to_greeting().into();
+    let level = hello.level.number().into();
     append(out, FrameKind::Hello, names, level, hello, HELLO_BODY_BYTES_MAX, 0)
 }
 

@@ -13,6 +13,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
+use crate::limits::PROTOCOL_VERSION;
 use crate::status::Status;
 use crate::types::{ClusterId, Lane, NodeId, SessionId};
 
@@ -87,13 +88,19 @@ impl Hello {
 
     /// Fills in a dialer's protocol level from its frame's request ID.
     pub fn of_dialer(self, request: u64) -> Hello {
-        Hello { level: Level::from_greeting(request.into()), ..self }
+        Hello { level: decode_level(request.into()), ..self }
     }
 
     /// Fills in an acceptor's protocol level from its token.
     pub fn of_acceptor(self) -> Hello {
-        Hello { level: Level::from_greeting(self.token.0), ..self }
+        Hello { level: decode_level(self.token.0), ..self }
     }
+}
+
+/// Any number is valid, since the connection uses the lower of the two levels. The releases that
+/// predate levels send 0.
+fn decode_level(number: u128) -> Level {
+    Level::new(u16::try_from(number).unwrap_or(u16::MAX).max(PROTOCOL_VERSION))
 }
 
 /// The reason why a dialer rejects the acceptor.
@@ -106,7 +113,7 @@ pub struct Mismatch {
 
 /// Builds the acceptor's reply.
 pub fn answer(identity: &Hello, lane: Lane) -> Hello {
-    let token = SessionToken(identity.level.to_greeting().into());
+    let token = SessionToken(identity.level.number().into());
     Hello { lane, expect: None, token, ..*identity }
 }
 
@@ -171,17 +178,17 @@ mod tests {
             lane: Lane::Bulk,
             expect: expect.map(NodeId),
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OLDEST,
         }
     }
 
     #[test]
     fn negotiates_lower_level() {
         let [old, new] =
-            [Level::FIRST, Level::new(14)].map(|level| Hello { level, ..hello(7, 1, None) });
+            [Level::OLDEST, Level::OWN].map(|level| Hello { level, ..hello(7, 1, None) });
         let negotiate = |dialer: &Hello, acceptor: &Hello| {
             let without_level = |hello: Hello| Hello { level: Level::default(), ..hello };
-            let received = without_level(*dialer).of_dialer(dialer.level.to_greeting().into());
+            let received = without_level(*dialer).of_dialer(dialer.level.number().into());
             let answer = answer(acceptor, received.lane);
             let level = link_level(&answer, &received);
             assert_eq!(link_level(dialer, &without_level(answer).of_acceptor()), level);
@@ -189,10 +196,11 @@ mod tests {
         };
         assert_eq!(negotiate(&new, &new), new.level);
         for (dialer, acceptor) in [(&old, &new), (&new, &old), (&old, &old)] {
-            assert_eq!(negotiate(dialer, acceptor), Level::FIRST);
+            assert_eq!(negotiate(dialer, acceptor), Level::OLDEST);
         }
-        // The encoding at the first level is unchanged.
-        assert_eq!(answer(&old, old.lane), old);
+        for (sent, read) in [(0, 12), (30, 30), (u128::MAX, u16::MAX)] {
+            assert_eq!(decode_level(sent), Level::new(read));
+        }
     }
 
     #[test]

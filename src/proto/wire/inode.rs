@@ -15,8 +15,8 @@ pub struct ChunkClaim {
     /// Length of the whole chunk.
     pub length: u32,
     pub upload_id: UploadId,
-    /// The nodes that acknowledged the upload. From level 27 on, one may be repeated at the end:
-    /// it is on the writer's machine, and keeps its replica in place of a placement target.
+    /// The nodes that acknowledged the upload. One may be repeated at the end: it is
+    /// on the writer's machine, and keeps its replica in place of a placement target.
     pub receipts: Vec<NodeId>,
 }
 

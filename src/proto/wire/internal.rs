@@ -6,7 +6,6 @@ pub mod breakdown;
 pub mod journal;
 pub mod library;
 pub mod mount_risks;
-pub mod open_paths;
 pub mod own_entries;
 pub mod owner_access;
 pub mod patience;
@@ -20,7 +19,6 @@ pub mod store_claims;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::{
     Address, ByteRange, ChunkHash, ClusterId, Cookie, Delegation, Epoch, InodeId, NodeId, UploadId,
 };
@@ -29,38 +27,11 @@ use crate::types::{
 /// whose `keep` has this bit offers it. The session accepts by sending `Query::Open` before its
 /// acknowledgment, and the reply grants it.
 pub const DATA_DELEGATION: Delegation = Delegation::DATA;
-/// First protocol level with [`DATA_DELEGATION`].
-pub const DATA_DELEGATION_SINCE: Level = Level::new(26);
 
 /// As the `required_owner` of a snapshot, stands for a root user who is subject to quotas, as in a
-/// container. It is no valid user ID. Earlier levels therefore refuse it with `NotPermitted`.
+/// container. It is no valid user ID.
 pub const CONFINED_ROOT: u32 = u32::MAX;
-pub const CONFINED_ROOT_SINCE: Level = Level::new(28);
 
-/// First protocol level with [`AddressClaim`].
-pub const CLAIMS_SINCE: Level = Level::new(25);
-/// First protocol level with [`LOCK_DELEGATION_KEY`].
-pub const LOCK_DELEGATIONS_SINCE: Level = Level::new(26);
-/// The owner key of a *lock delegation*: a shared lock on a whole file, under which the session
-/// grants shared locks of that kind locally. `Notice::LockFree` with this key recalls it. The value
-/// is arbitrary, but unlike any that an application would choose.
-pub const LOCK_DELEGATION_KEY: u64 = 0xd1f5_9c3a_7e41_b86d;
-/// Under a lock delegation, a session grants locks only while it has at most this many on the file.
-/// The log accepts that many from it even if the file's table is full.
-pub const DELEGATED_LOCKS_MAX: usize = 64;
-/// First protocol level with `Request::ClaimFormer`.
-pub const FORMER_CLAIMS_SINCE: Level = Level::new(26);
-/// First protocol level with `Query::LookupFile` and `Query::Files`.
-pub const FILE_QUERIES_SINCE: Level = Level::new(25);
-/// First protocol level with [`MemoryPressure`].
-pub const PRESSURE_SINCE: Level = Level::new(26);
-/// First protocol level with `Op::CompactFiles`.
-pub const COMPACT_FILES_SINCE: Level = Level::new(26);
-/// First protocol level with `Request::Inspect`.
-pub const INSPECTIONS_SINCE: Level = Level::new(27);
-
-/// First protocol level with `Request::RecallProgress` and [`PROGRESS_NOTICE`].
-pub const RECALL_PROGRESS_SINCE: Level = Level::new(28);
 /// A `Notice::Recall` with this number recalls nothing. It tells a client that a recall for which
 /// its requests wait is making progress. `Notice` was released without room for more variants.
 pub const PROGRESS_NOTICE: u64 = 0;
@@ -79,8 +50,6 @@ pub enum Freshness {
 
 /// Clients cache ACLs of up to this size, which is 63 entries.
 pub const CACHED_ACL_BYTES_MAX: usize = 512;
-/// First protocol level with `Query::XattrSets`.
-pub const XATTR_SETS_SINCE: Level = Level::new(28);
 
 /// All extended attributes that an inode has at this version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,11 +70,10 @@ pub struct AddressClaim {
     pub contents: ClusterContents,
     /// Whether the cluster has formed and has a leader.
     pub is_serving: bool,
-    /// False if the member runs an older release, or cannot tell whether `contents` is complete.
+    /// False if the member cannot tell whether `contents` is complete.
     pub can_yield: bool,
-    /// Set only at level 25, if the address is merely that of a retired member. Such a claim is
-    /// ignored.
-    pub is_retired: bool,
+    /// Always false. It remains in the encoding.
+    pub unused: bool,
 }
 
 /// What would be lost with a cluster.

@@ -32,12 +32,6 @@ use crate::wire::internal::{
 };
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
 
-/// First protocol level with [`Notice::Leader`].
-pub const LEADER_ANNOUNCED_SINCE: Level = Level::new(19);
-
-/// First protocol level with [`Request::Probe`] and [`Request::SlowNode`].
-pub const PROBES_SINCE: Level = Level::new(23);
-
 /// The structured part of a frame.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Body {
@@ -55,17 +49,6 @@ impl Body {
             Body::Request(Request::Put { .. } | Request::PutCompressed(_) | Request::PutGranted(_))
                 | Body::Response(Ok(Response::Bytes { .. } | Response::Compressed(_)))
         )
-    }
-
-    /// Downgrades enum variants that `level` does not support, where the codec cannot do so itself.
-    pub fn downgrade(&mut self, level: Level) {
-        match self {
-            Body::Response(Ok(Response::Activity(activity))) => activity.downgrade(level),
-            Body::Response(Ok(Response::ClusterActivity(cluster))) => {
-                cluster.nodes.iter_mut().for_each(|activity| activity.downgrade(level));
-            }
-            _ => {}
-        }
     }
 }
 
@@ -249,8 +232,8 @@ pub enum Request {
     // --- clients to the leader
     /// Describes the sender for `Sessions`. Clients repeat this in each term.
     Describe(Box<ClientDescription>),
-    /// Lists the other sessions, or only those that may have locks on the given inode. From level
-    /// 27 on, that includes all unresponsive sessions with write delegations.
+    /// Lists the other sessions, or only those that may have locks on the given inode. That
+    /// includes all unresponsive sessions with write delegations.
     Sessions(Option<InodeId>),
     /// Like `Query`, but revokes nothing. What an unresponsive session has buffered is left out.
     Inspect { query: Query, freshness: Freshness },
@@ -454,7 +437,7 @@ pub enum Response {
     Counterclaim(AddressClaim),
     /// The reply to `Renew` for a suspended session. It does not extend the lease.
     Suspended(Suspension),
-    /// The reply to `Get` for a compressed chunk, if the connection's level allows it.
+    /// The reply to `Get` for a compressed chunk.
     Compressed(CompressedPart),
     /// Like `Surveyed`, from a node with `--saves`.
     SurveyedSaver {
@@ -656,8 +639,7 @@ pub struct RaftEntry {
     pub data: Bytes,
 }
 
-/// Wire format of a Raft message. The sender and receiver are the two ends of the connection,
-/// unless the message is relayed ([`Relay`]).
+/// Wire format of a Raft message. The sender and receiver are the two ends of the connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMessage {
     pub kind: RaftKind,
@@ -682,20 +664,14 @@ pub struct RaftMessage {
     pub relay: Relay,
 }
 
-/// Routing for log entries that a follower forwards on the leader's behalf.
+/// Unused since 0.2.0, and always `None`. It remains in the encoding of [`RaftMessage`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relay {
-    /// A direct message.
     #[default]
     None,
-    /// The receiver must forward the message to these members.
     To(Vec<NodeId>),
-    /// Forwarded from the leader of the message's term.
     Passed,
-    /// Like `To`, but the receiver delays the message briefly to batch it with later ones.
     Later(Vec<NodeId>),
-    /// A forwarded batch of `Later` messages from the leader of this term. Nothing is waiting for
-    /// the response.
     Gathered,
 }
 
@@ -792,7 +768,7 @@ pub struct Findings {
     pub quarantined: Vec<String>,
     /// Total number of quarantined tasks.
     pub quarantined_count: u64,
-    /// The limit on `StatusReport::namespace_bytes`, or 0 if the node is too old to report it.
+    /// The limit on `StatusReport::namespace_bytes`.
     pub namespace_bytes_max: u64,
     /// Another cluster that claims some of this cluster's addresses, and one of its members.
     pub conflicting_cluster: Option<(ClusterId, Address)>,
@@ -802,7 +778,7 @@ pub struct Findings {
     pub departed: Vec<NodeId>,
     /// The state of automatic saves, if the cluster has a saver. Data nodes do not know.
     pub saves: Option<Box<SavesReport>>,
-    /// The number of mounts below level 25, which can overwrite data. Only the leader knows it.
+    /// The number of mounts below level 25, which can overwrite data. Only a leader of 0.8.0 has any.
     pub old_mounts: u64,
     /// The files and directories with the most conflicts between sessions, highest first. Only the
     /// leader knows them.

@@ -7,6 +7,7 @@ pub mod batch;
 pub mod check;
 pub mod codec;
 pub(crate) mod conditional_write;
+pub mod extension;
 #[doc(hidden)]
 pub mod file_page;
 pub mod footprint;

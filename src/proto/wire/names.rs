@@ -4,16 +4,12 @@
 //! Both sides must apply the same rules, or the cluster could reject an operation that has already
 //! succeeded for the application.
 
-use crate::level::Level;
 use crate::limits;
 use crate::status::Status;
 use crate::types::{Cookie, FileKind, SET_GROUP_ID};
 
 use super::inode::NewKind;
 
-/// First protocol level at which sessions journal hard links, truncation to zero, and changes to
-/// files with several links.
-pub const JOURNALED_LINKS_SINCE: Level = Level::new(16);
 /// The size that `stat` shows for a directory.
 pub const DIRECTORY_BYTES: u64 = 4096;
 /// Maximum link count of an inode.

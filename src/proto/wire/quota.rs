@@ -2,11 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::{Attributes, FileKind, InodeId};
 
-/// First protocol level with quota credit.
-pub const CREDIT_SINCE: Level = Level::new(24);
 /// Placeholder quota ID for a file that has hard links under several quotas. No credit is ever
 /// granted for this ID.
 pub const SEVERAL_QUOTAS: InodeId = InodeId(u64::MAX);
@@ -62,8 +59,8 @@ pub struct AdjustCredit {
 /// therefore stored in a spare field: `data_version` for directories, and `parent` for other
 /// inodes.
 impl Attributes {
-    /// The quota that applies to this file, or to this directory's contents. Reported from protocol
-    /// level 24. A cached value is current only under a write delegation.
+    /// The quota that applies to this file, or to this directory's contents. A cached value is
+    /// current only under a write delegation.
     pub fn quota(&self) -> Option<InodeId> {
         let is_directory = self.kind == FileKind::Directory;
         let quota = if is_directory { InodeId(self.data_version) } else { self.parent };

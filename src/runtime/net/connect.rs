@@ -16,7 +16,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use super::{
     ACCEPT_RETRY, ACCEPTS_PER_POLL_MAX, CONNECTIONS_MAX, DIAL_ERRORS_MAX, Net, unreachable,
 };
-use crate::net::connection::{Connection, Distrust, Fault, Phase, connect_timeout};
+use crate::net::connection::{Connection, Fault, Phase, connect_timeout};
 use crate::net::peer_user;
 use crate::net::resolver::Resolving;
 use crate::net::stream::{Stream, Target};
@@ -149,18 +149,14 @@ impl Net {
         self.dial_errors.insert(address, error);
     }
 
-    /// Records why a connection ends, if it is an outgoing one that was never established.
+    /// Records why a connection ends, if it is an outgoing one that was never of use.
     pub(super) fn note_failed_setup(&mut self, token: Token, reason: Status) {
         let Some(connection) = self.connections.get(&token) else { return };
-        if let (Phase::AwaitingReply { .. }, Some(distrust)) =
-            (&connection.phase, &connection.distrust)
+        if let Some(rejection) =
+            connection.rejection.as_ref().filter(|_| !connection.link.is_incoming())
         {
-            let (address, error) = (connection.peer.clone(), distrust.to_string());
-            let refusal = match distrust {
-                Distrust::Refused(refusal) => Some(*refusal),
-                Distrust::Peer(_) => None,
-            };
-            unreachable::record(&address, &error, refusal);
+            let (address, error) = (connection.peer.clone(), rejection.to_string());
+            unreachable::record(&address, &error, Some(rejection.clone()));
             return self.set_dial_error(address, error);
         }
 
@@ -407,7 +403,7 @@ mod tests {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OLDEST,
         };
         net.set_identity(hello);
         let host = Address::Tcp { host: "host".into(), port: 1 };

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, Lane, LinkEvent, LinkId, ProcessKind, SessionToken};
 use dfs_proto::status::Status;
@@ -18,7 +18,7 @@ use dfs_proto::wire::access::{self, Access};
 use dfs_proto::wire::codec;
 use dfs_proto::wire::frame::{Endpoints, FrameKind, HEADER_BYTES, HELLO_BODY_BYTES_MAX, Rules};
 use dfs_proto::wire::handshake;
-use dfs_proto::wire::message::Body;
+use dfs_proto::wire::message::{Body, Failure};
 
 use crate::net::counters::Counters;
 use crate::net::encryption::{Handshake, LinkKeys};
@@ -50,6 +50,9 @@ pub enum Phase {
     /// Established. Our frame headers carry the IDs in `outgoing`, and the peer's must match
     /// `incoming`.
     Up { outgoing: Endpoints, incoming: Endpoints },
+    /// The dialer's release is too old. With a secret, it shows its level only once it takes the
+    /// connection for established, so the refusal is the response to its first request.
+    Outdated { outgoing: Endpoints, incoming: Endpoints },
     /// Incoming data is ignored. Queued frames are still sent.
     Closing { finished_writing: bool },
 }
@@ -69,24 +72,27 @@ impl From<Status> for Fault {
     }
 }
 
-/// Why two processes without a secret do not connect.
-#[derive(Debug)]
-pub(super) enum Distrust {
-    /// This side has refused the peer.
+/// Why two processes do not connect, where a status would not say enough.
+#[derive(Clone, Debug)]
+pub(super) enum Rejection {
+    /// This side has refused the peer's user.
     Peer(Stranger),
-    /// The peer has refused this side.
+    /// The peer has refused this side's user.
     Refused(Refusal),
+    /// The peer has this protocol level, which is too old or too new.
+    Level(Level),
 }
 
-impl fmt::Display for Distrust {
+impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Distrust::Peer(stranger) => write!(
+            Rejection::Peer(stranger) => write!(
                 f,
                 "that process belongs to {stranger}, and without --secret-file or --insecure, this \
                  node works only with its own user and root"
             ),
-            Distrust::Refused(refusal) => refusal.fmt(f),
+            Rejection::Refused(refusal) => refusal.fmt(f),
+            Rejection::Level(level) => write!(f, "it {}", Unsupported(*level)),
         }
     }
 }
@@ -117,8 +123,9 @@ pub struct Connection {
     /// The traffic class, control or bulk. An incoming connection has `Control` until its handshake
     /// completes.
     pub lane: Lane,
-    /// The negotiated protocol level; `Level::FIRST` during the handshake.
+    /// The negotiated protocol level, and the peer's own. Both are known after the handshake.
     level: Level,
+    peer_level: Level,
     /// Whether the peer identified itself as a client.
     pub is_client: bool,
     /// Whether this is the established control connection of a client, at the client's end.
@@ -133,8 +140,8 @@ pub struct Connection {
     access: Access,
     /// The pre-shared key used in the handshake, if any.
     key: Option<Key>,
-    /// Set if the handshake has failed because of the user at either end.
-    pub(super) distrust: Option<Distrust>,
+    /// Set if the handshake has failed because of a user or a release.
+    pub(super) rejection: Option<Rejection>,
     pub receiver: Receiver,
     pub sender: Sender,
     /// Set by a readiness event and cleared by a short read.
@@ -175,7 +182,8 @@ impl Connection {
             stream,
             phase,
             lane,
-            level: Level::FIRST,
+            level: Level::default(),
+            peer_level: Level::default(),
             is_client: false,
             carries_session: false,
             reply_bytes: 0,
@@ -183,7 +191,7 @@ impl Connection {
             frame_since: now,
             access: Access::Node,
             key: None,
-            distrust: None,
+            rejection: None,
             receiver: Receiver::default(),
             sender: Sender::default(),
             readable: false,
@@ -217,7 +225,10 @@ impl Connection {
     pub fn is_known_to_state_machine(&self) -> bool {
         !matches!(
             self.phase,
-            Phase::AwaitingHello | Phase::Authenticating { .. } | Phase::Closing { .. }
+            Phase::AwaitingHello
+                | Phase::Authenticating { .. }
+                | Phase::Outdated { .. }
+                | Phase::Closing { .. }
         )
     }
 
@@ -326,18 +337,12 @@ impl Connection {
 
     /// Queues a frame. Fails with `NotSupported` if the peer's protocol level is too low; nothing
     /// is queued then, and the connection stays usable.
-    pub fn send(
-        &mut self,
-        mut frame: Frame,
-        counters: &mut Counters,
-        now: Time,
-    ) -> Result<(), Status> {
+    pub fn send(&mut self, frame: Frame, counters: &mut Counters, now: Time) -> Result<(), Status> {
         // The state machine must not send before it has seen the `Up` event.
         let Phase::Up { outgoing, .. } = &self.phase else { return Err(Status::Internal) };
         if self.sender.queued_bytes() == 0 {
             self.write_progress = now;
         }
-        frame.body.downgrade(self.level);
         let length = self.level.on_link(|| self.sender.push(*outgoing, self.lane, frame))?;
         let lane = counters.lane_mut(self.lane);
         lane.frames_out += 1;
@@ -439,7 +444,9 @@ impl Connection {
     fn handle(&mut self, mut input: &[u8], context: &mut ReadContext<'_>) -> Result<(), Fault> {
         loop {
             let rules = match &self.phase {
-                Phase::Up { incoming, .. } => Rules::Messages { lane: self.lane, names: *incoming },
+                Phase::Up { incoming, .. } | Phase::Outdated { incoming, .. } => {
+                    Rules::Messages { lane: self.lane, names: *incoming }
+                }
                 _ => Rules::Hello,
             };
             match self.receiver.next(&mut input, &rules) {
@@ -478,10 +485,16 @@ impl Connection {
                 if !repeated.owns_session() {
                     return Err(Status::AccessDenied.into());
                 }
-                self.establish(answer, repeated.of_dialer(frame.header.request), context);
-                Ok(())
+                self.establish(answer, repeated.of_dialer(frame.header.request), context)
             }
             Phase::Up { .. } => self.on_message(frame, context),
+            Phase::Outdated { outgoing, .. } => {
+                // Every release can decode this.
+                let body = Body::Response(Err(Status::WrongVersion.into()));
+                let refusal = Frame { request: frame.header.request, body, payload: Bytes::new() };
+                self.sender.push(*outgoing, self.lane, refusal)?;
+                Err(Fault::Refused(Status::WrongVersion))
+            }
             Phase::Connecting { .. } | Phase::Closing { .. } => Err(Status::Malformed.into()),
         }
     }
@@ -501,6 +514,9 @@ impl Connection {
         // against a hash.
         if frame.clear_payload && !body.payload_is_hashed() {
             return Err(Status::Malformed.into());
+        }
+        if matches!(body, Body::Response(Err(Failure { status: Status::WrongVersion, .. }))) {
+            return Err(self.reject_level(self.peer_level));
         }
         let lane = context.counters.lane_mut(self.lane);
         lane.frames_in += 1;
@@ -539,8 +555,7 @@ impl Connection {
                 if !dialer.owns_session() {
                     return Err(Fault::Refused(Status::AccessDenied));
                 }
-                self.establish(answer, dialer.of_dialer(frame.header.request), context);
-                Ok(())
+                self.establish(answer, dialer.of_dialer(frame.header.request), context)
             }
             (FrameKind::Handshake, Some(secret)) => {
                 let (handshake, key, payload) = match Handshake::accept(secret, frame.body()) {
@@ -582,7 +597,7 @@ impl Connection {
         }
 
         self.sender.push_user_refusal(Refusal::of(&stranger));
-        self.distrust = Some(Distrust::Peer(stranger));
+        self.rejection = Some(Rejection::Peer(stranger));
         Err(Fault::Refused(Status::SecretMissing))
     }
 
@@ -598,7 +613,7 @@ impl Connection {
             Ok(()) => Ok(()),
             Err(Stranger::NoOwner) if self.read_closed => Err(Status::Disconnected.into()),
             Err(stranger) => {
-                self.distrust = Some(Distrust::Peer(stranger));
+                self.rejection = Some(Rejection::Peer(stranger));
                 Err(Status::SecretMissing.into())
             }
         }
@@ -637,8 +652,7 @@ impl Connection {
                 if context.is_private {
                     self.check_acceptor_user()?;
                 }
-                self.establish(*local, acceptor.of_acceptor(), context);
-                Ok(())
+                self.establish(*local, acceptor.of_acceptor(), context)
             }
             (FrameKind::Handshake, Some(handshake)) => {
                 let (payload, keys) = handshake.finish(frame.body())?;
@@ -646,11 +660,10 @@ impl Connection {
                 check(&acceptor)?;
                 self.enable_encryption(keys);
                 self.sender.push_hello(local, acceptor.sender)?;
-                self.establish(*local, acceptor.of_acceptor(), context);
-                Ok(())
+                self.establish(*local, acceptor.of_acceptor(), context)
             }
             (FrameKind::Refusal, _) => {
-                self.distrust = Refusal::decode(frame.body()).map(Distrust::Refused);
+                self.rejection = Refusal::decode(frame.body()).map(Rejection::Refused);
                 Err(refusal_reason(frame.header.request).into())
             }
             (FrameKind::Hello, Some(_)) => Err(Status::NoSecret.into()),
@@ -659,20 +672,36 @@ impl Connection {
         }
     }
 
-    fn establish(&mut self, local: Hello, peer: Hello, context: &mut ReadContext<'_>) {
-        self.phase = Phase::Up {
-            outgoing: Endpoints {
-                cluster: local.cluster,
-                sender: local.sender,
-                receiver: peer.sender,
-            },
-            incoming: Endpoints {
-                cluster: peer.cluster,
-                sender: peer.sender,
-                receiver: local.sender,
-            },
+    fn reject_level(&mut self, level: Level) -> Fault {
+        self.rejection = Some(Rejection::Level(level));
+        Status::WrongVersion.into()
+    }
+
+    fn establish(
+        &mut self,
+        local: Hello,
+        peer: Hello,
+        context: &mut ReadContext<'_>,
+    ) -> Result<(), Fault> {
+        let endpoints = |from: &Hello, to: &Hello| Endpoints {
+            cluster: from.cluster,
+            sender: from.sender,
+            receiver: to.sender,
         };
+        let (outgoing, incoming) = (endpoints(&local, &peer), endpoints(&peer, &local));
         self.lane = local.lane;
+        self.peer_level = peer.level;
+
+        if peer.level < Level::OLDEST {
+            let fault = self.reject_level(peer.level);
+            if !self.link.is_incoming() {
+                return Err(fault);
+            }
+            self.phase = Phase::Outdated { outgoing, incoming };
+            return Ok(());
+        }
+
+        self.phase = Phase::Up { outgoing, incoming };
         self.liveness = Liveness::new(&local);
         self.level = handshake::link_level(&local, &peer);
         self.is_client = peer.kind == ProcessKind::Client;
@@ -682,6 +711,7 @@ impl Connection {
         }
         self.since = context.now;
         context.events.push(LinkEvent::Up { link: self.link, peer });
+        Ok(())
     }
 
     /// Replies to a dialer with a different protocol version, so that it can read our version from
@@ -718,9 +748,10 @@ impl Connection {
         }
         let mut deadline = match &self.phase {
             Phase::Connecting { others, .. } => self.since + connect_timeout(others),
-            Phase::AwaitingReply { .. } | Phase::AwaitingHello | Phase::Authenticating { .. } => {
-                self.since + limits::HANDSHAKE_TIMEOUT
-            }
+            Phase::AwaitingReply { .. }
+            | Phase::AwaitingHello
+            | Phase::Authenticating { .. }
+            | Phase::Outdated { .. } => self.since + limits::HANDSHAKE_TIMEOUT,
             Phase::Closing { .. } => self.since + limits::CLOSE_LINGER,
             Phase::Up { .. } => self.liveness.next_deadline(),
         };

@@ -40,12 +40,12 @@ pub(crate) mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::countdown::STALL_MIN;
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, ProcessKind};
 use dfs_proto::status::Status;
@@ -54,7 +54,7 @@ use dfs_proto::types::{Address, NodeId};
 use dfs_proto::wire::message::Body;
 use mio::{Events, Poll, Registry, Token, Waker};
 
-use crate::net::connection::{Connection, Fault, Phase};
+use crate::net::connection::{Connection, Fault, Phase, Rejection};
 use crate::net::counters::Counters;
 use crate::net::liveness::Verdict;
 use crate::net::parked::Parked;
@@ -172,9 +172,8 @@ pub struct Net {
     refusals: RefusalLog,
     /// The earliest time at which a shortage of file descriptors is logged again.
     shortage_log_at: Time,
-    /// The host of the last node that was rejected because it expected a different node ID at this
-    /// address. Typically it still uses the ID that this node had before a restart.
-    stale_dialer: Option<String>,
+    /// See [`Net::take_outdated_node`].
+    outdated_node: Option<(String, Level)>,
     scratch: Vec<u8>,
     last_token: Token,
     /// Counter for the [`LinkId`] of the next incoming link.
@@ -222,7 +221,7 @@ impl Net {
             partial_bytes_max: limits::UNFINISHED_FRAMES_BYTES_MAX,
             refusals: RefusalLog::default(),
             shortage_log_at: Time(0),
-            stale_dialer: None,
+            outdated_node: None,
             scratch: vec![0; SCRATCH_BYTES],
             last_token: LISTENER,
             next_incoming: 1,
@@ -308,11 +307,10 @@ impl Net {
         self.dial_errors.get(&address.to_string()).map(String::as_str)
     }
 
-    /// Returns the host of a node that was rejected since the last call because it expected a
-    /// different node ID at this address. The host is not authenticated: even with a secret, its
-    /// Hello could be a replay.
-    pub fn take_stale_dialer(&mut self) -> Option<String> {
-        self.stale_dialer.take()
+    /// Returns the host and protocol level of a node that has connected since the last call, and
+    /// was refused as too old.
+    pub fn take_outdated_node(&mut self) -> Option<(String, Level)> {
+        self.outdated_node.take()
     }
 
     /// Number of connections in any state, for tests and reports.
@@ -653,11 +651,12 @@ impl Net {
         };
         self.note_failed_setup(token, reason);
         let Some(connection) = self.connections.get(&token) else { return };
-        if fault == Fault::Refused(Status::WrongNode)
+        if let (Phase::Outdated { .. }, Some(Rejection::Level(level))) =
+            (&connection.phase, &connection.rejection)
             && !connection.is_client
-            && let Ok(peer) = connection.peer.parse::<SocketAddr>()
         {
-            self.stale_dialer = Some(peer.ip().to_string());
+            let host = connection.peer.rsplit_once(':').map_or("this machine", |(host, _)| host);
+            self.outdated_node = Some((host.into(), *level));
         }
         if !matches!(connection.phase, Phase::Closing { .. }) {
             self.log_disconnect(token, reason);
@@ -682,8 +681,8 @@ impl Net {
 
     fn log_disconnect(&mut self, token: Token, reason: Status) {
         let Some(connection) = self.connections.get(&token) else { return };
-        // A client reports authentication failures to the user itself.
-        let is_reported = reason.is_about_secret()
+        // A client reports these failures to the user itself.
+        let is_reported = (reason.is_about_secret() || reason == Status::WrongVersion)
             && matches!(&connection.phase, Phase::AwaitingReply { hello, .. }
                 if hello.kind == ProcessKind::Client);
         if matches!(connection.phase, Phase::Connecting { .. })
@@ -696,8 +695,10 @@ impl Net {
             return;
         }
         self.counters.refused += 1;
-        match &connection.distrust {
-            Some(distrust) => self.refusals.log_with(self.now, &connection.peer, reason, distrust),
+        match &connection.rejection {
+            Some(rejection) => {
+                self.refusals.log_with(self.now, &connection.peer, reason, rejection)
+            }
             None => self.refusals.log(self.now, &connection.peer, reason),
         }
     }
@@ -743,7 +744,7 @@ mod tests {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level: Level::FIRST,
+            level: Level::OLDEST,
         };
         net.set_identity(hello);
         let address = net.listen(&"127.0.0.1:0".parse().unwrap()).unwrap();
@@ -827,22 +828,6 @@ mod tests {
         assert_eq!((seen.sender, seen.token), (hello.sender, SessionToken::default()));
     }
 
-    #[test]
-    fn only_nodes_are_reported_for_wrong_incarnation() {
-        let (mut net, hello, address) = listening();
-        let token = SessionToken::new(1);
-        let client = Hello { kind: ProcessKind::Client, sender: token.session().0, token, ..hello };
-        for (link, dialer, host) in [(1, client, None), (2, hello, Some("127.0.0.1"))] {
-            let hello = Hello { expect: Some(NodeId(8)), ..dialer };
-            net.act(LinkAction::Connect { link: LinkId(link), address: address.clone(), hello });
-            let mut events = Vec::new();
-            while events.is_empty() {
-                net.poll(Some(Duration::from_millis(10)), &mut events).unwrap();
-            }
-            assert_eq!(net.take_stale_dialer().as_deref(), host);
-        }
-    }
-
     /// Connects a `Net` to itself. Returns the outgoing and the incoming link.
     fn linked() -> (Net, [LinkId; 2]) {
         let (mut net, hello, address) = listening();
@@ -881,7 +866,7 @@ mod tests {
     #[test]
     fn handshake_exchanges_levels() {
         for secret in [None, Some(secret_file())] {
-            for (acceptor, dialer) in [(12, 14), (13, 13), (14, 12)] {
+            for (acceptor, dialer) in [(31, 33), (32, 32), (33, 31)] {
                 let (mut net, hello, address) = listening();
                 let [acceptor, dialer] = [acceptor, dialer].map(Level::new);
                 net.set_secret(secret.clone());
@@ -901,6 +886,51 @@ mod tests {
                     assert_eq!(peer.level, level);
                 }
             }
+        }
+    }
+
+    #[test]
+    fn outdated_peers_are_refused_and_named() {
+        let old = Level::new(Level::OLDEST.number() - 1);
+        let poll = |net: &mut Net| {
+            let mut events = Vec::new();
+            while events.is_empty() {
+                net.poll(Some(Duration::from_millis(10)), &mut events).unwrap();
+            }
+            assert_eq!(events.len(), 1, "the acceptor's state machine must see nothing");
+            events.remove(0)
+        };
+
+        for secret in [None, Some(secret_file())] {
+            let (mut net, hello, address) = listening();
+            net.set_secret(secret);
+
+            let (link, dialer) = (LinkId(1), Hello { level: old, ..hello });
+            net.act(LinkAction::Connect { link, address: address.clone(), hello: dialer });
+            assert!(matches!(poll(&mut net), LinkEvent::Up { .. }));
+            let body = Body::Request(Request::Identify);
+            net.act(LinkAction::Send {
+                link,
+                frame: Frame { request: 1, body, payload: Bytes::new() },
+            });
+            assert!(matches!(poll(&mut net), LinkEvent::Down { reason: Status::WrongVersion, .. }));
+            assert_eq!(net.take_outdated_node(), Some(("127.0.0.1".into(), old)));
+
+            net.set_identity(Hello { level: old, ..hello });
+            net.act(LinkAction::Connect { link: LinkId(2), address: address.clone(), hello });
+            let mut events = Vec::new();
+            while !events.iter().any(|event| {
+                matches!(
+                    event,
+                    LinkEvent::Down { link: LinkId(2), reason: Status::WrongVersion, .. }
+                )
+            }) {
+                net.poll(Some(Duration::from_millis(10)), &mut events).unwrap();
+            }
+            assert_eq!(
+                net.dial_error(&address),
+                Some(&*format!("it {}", dfs_proto::level::Unsupported(old)))
+            );
         }
     }
 

@@ -232,7 +232,7 @@ mod tests {
                 lane,
                 expect: None,
                 token,
-                level: Level::FIRST,
+                level: Level::OLDEST,
             }
         };
         let client = hello(ProcessKind::Client, SessionToken::new(9).session().0);

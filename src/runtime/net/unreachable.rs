@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use dfs_proto::level::Unsupported;
 use dfs_proto::time::Time;
 use dfs_proto::types::Address;
 
 use super::DIAL_ERRORS_MAX;
-use super::peer_user::Refusal;
+use super::connection::Rejection;
 use crate::clock;
 use crate::timeout::Timeout;
 
@@ -32,8 +33,7 @@ static IS_LOGGED: AtomicBool = AtomicBool::new(true);
 
 struct Failure {
     detail: String,
-    /// Set if the node does not serve this user.
-    refusal: Option<Refusal>,
+    rejection: Option<Rejection>,
     forget_at: Time,
     log_at: Time,
 }
@@ -44,7 +44,7 @@ pub fn log_unreachable_nodes(is_on: bool) {
 }
 
 /// Records a failed attempt. `detail` has the resolved addresses and the error.
-pub(super) fn record(address: &str, detail: &str, refusal: Option<Refusal>) {
+pub(super) fn record(address: &str, detail: &str, rejection: Option<Rejection>) {
     let now = clock::now();
     let Ok(mut failures) = FAILURES.try_lock() else { return };
     let earlier = failures.remove(address).filter(|earlier| now < earlier.forget_at);
@@ -56,7 +56,8 @@ pub(super) fn record(address: &str, detail: &str, refusal: Option<Refusal>) {
     if failures.len() >= DIAL_ERRORS_MAX {
         failures.clear();
     }
-    let failure = Failure { detail: detail.into(), refusal, forget_at: now + FORGET_AFTER, log_at };
+    let failure =
+        Failure { detail: detail.into(), rejection, forget_at: now + FORGET_AFTER, log_at };
     failures.insert(address.into(), failure);
 }
 
@@ -82,11 +83,29 @@ pub fn unreachable_nodes() -> Option<String> {
 /// Explains the status `SecretMissing`, if it came from one of these nodes because that has no
 /// secret and does not serve this user. The text refers to the cluster as "it".
 pub fn user_refusal(nodes: &[Address]) -> Option<String> {
+    find_rejection(nodes, |_, rejection| {
+        matches!(rejection, Rejection::Refused(_)).then(|| rejection.to_string())
+    })
+}
+
+/// Explains the status `WrongVersion`, if it came from one of these nodes.
+pub fn version_refusal(nodes: &[Address]) -> Option<String> {
+    find_rejection(nodes, |node, rejection| match rejection {
+        Rejection::Level(level) => Some(format!("the node at {node} {}", Unsupported(*level))),
+        _ => None,
+    })
+}
+
+fn find_rejection(
+    nodes: &[Address],
+    explain: impl Fn(&Address, &Rejection) -> Option<String>,
+) -> Option<String> {
     let now = clock::now();
     let failures = lock_briefly()?;
-    let known = nodes.iter().filter_map(|node| failures.get(&node.to_string()));
-    let refusal = known.filter(|failure| now < failure.forget_at).find_map(|it| it.refusal)?;
-    Some(refusal.to_string())
+    nodes.iter().find_map(|node| {
+        let failure = failures.get(&node.to_string()).filter(|it| now < it.forget_at)?;
+        explain(node, failure.rejection.as_ref()?)
+    })
 }
 
 fn lock_briefly() -> Option<MutexGuard<'static, BTreeMap<String, Failure>>> {

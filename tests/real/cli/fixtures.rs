@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use dfs_test_support::posix::*;
-use dfs_test_support::{Cluster, random_bytes, wait_until};
+use dfs_test_support::random_bytes;
 
 const KIB: usize = 1 << 10;
 
@@ -142,14 +142,6 @@ fn data_slots(path: &Path, length: u64) -> Vec<u64> {
 
 pub fn text(path: &Path) -> &str {
     path.to_str().expect("text")
-}
-
-/// Waits until a new cluster has raised its protocol level enough to support forks and snapshots.
-pub fn wait_for_fork_support(cluster: &Cluster) {
-    cluster.dfs_ok(&["mkdir", "/ready"]);
-    let is_forked = || cluster.dfs(&["fork", "/ready", "/copy"]).code() == 0;
-    wait_until(Duration::from_secs(60), "forks are enabled", is_forked);
-    cluster.dfs_ok(&["rm", "-r", "/ready", "/copy"]);
 }
 
 /// Opens a pseudoterminal and returns its master and slave.

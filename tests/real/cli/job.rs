@@ -182,8 +182,6 @@ fn up_shares_directory_and_down_cleans_up() {
     }
     assert!(hosts.ok(1, "dfs status").starts_with("Healthy: 3 nodes"));
 
-    // Features of the newest protocol level, such as 32-bit inode numbers, are available
-    // immediately.
     let number =
         hosts.ok(1, "bash -c 'cd /tmp/x/job; mkdir d; touch d/f; stat -c %i d/f; rm -r d'");
     assert!(number.parse::<u32>().is_ok(), "32-bit programs cannot use inode {number}");

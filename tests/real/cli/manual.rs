@@ -6,7 +6,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_test_support::posix::set_xattr;
 use dfs_test_support::{
     Cluster, Mount, Options, names, program, random_bytes, require, wait_until, workspace_root,
 };
@@ -49,7 +48,6 @@ fn shell(directory: &Path, script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// A node on a Unix socket starts at the newest protocol level, so forks work at once.
 fn one_node() -> Cluster {
     Cluster::start_with(1, Options { unix: true, ..Options::default() })
 }
@@ -159,11 +157,6 @@ fn only_a_copied_result_regains_its_replicas() {
     require!(Fuse, Attr);
     let cluster = Cluster::start(3);
     let mount = Mount::new(&cluster);
-    let probe = mount.path().join("probe");
-    fs::create_dir(&probe).unwrap();
-    wait_until(TIMEOUT, "the protocol level has replica counts", || {
-        set_xattr(&probe, "user.dfs.replicas", b"1", 0).is_ok()
-    });
     // Each file is a single chunk, so its holders are its replicas.
     let steps = "cd $1; mkdir step
         for file in step/part summary.csv; do head -c 100000 /dev/urandom >$file; done";

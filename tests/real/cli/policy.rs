@@ -5,13 +5,10 @@ use std::process::Command;
 use dfs_test_support::posix::{errno, set_xattr, xattr};
 use dfs_test_support::{Cluster, Mount, TempDir, require};
 
-use super::fixtures::wait_for_fork_support;
-
 #[test]
 fn quotas_and_replica_counts_survive_copying() {
     require!(Fuse);
     let cluster = Cluster::start(3);
-    wait_for_fork_support(&cluster);
     let mount = Mount::new(&cluster);
     let sh = |script: &str| {
         let output =

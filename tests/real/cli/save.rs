@@ -17,7 +17,7 @@ use dfs_test_support::{
     send_signal, wait_child, wait_until,
 };
 
-use super::fixtures::{describe, populate, terminal, text, wait_for_fork_support};
+use super::fixtures::{describe, populate, terminal, text};
 
 const KIB: usize = 1 << 10;
 
@@ -29,7 +29,6 @@ fn restores_lost_cluster() {
     let before = {
         let cluster = Cluster::start(3);
         let mount = Mount::new(&cluster);
-        wait_for_fork_support(&cluster);
         populate(mount.path());
         fs::write(mount.path().join("large"), random_bytes(4, 5 << 20)).unwrap();
         fs::create_dir(mount.path().join("many")).unwrap();
@@ -122,9 +121,6 @@ fn save_random_changes(seed: u64) {
     fs::create_dir_all(source.path().join("b/c")).unwrap();
     fs::create_dir(source.path().join("a")).unwrap();
     for round in 0..rounds {
-        if round == rounds / 4 {
-            wait_for_fork_support(&from); // Later saves use snapshots.
-        }
         (0..1 + random.below(60)).for_each(|_| change(source.path(), &mut random));
         from.dfs_ok(&["save", text(saves.path()), "--keep", "2"]);
         to.dfs_ok(&["restore", text(saves.path())]);

@@ -15,7 +15,7 @@ use dfs_test_support::{
     Cluster, Mount, Options, TempDir, program, random_bytes, require, wait_until,
 };
 
-use super::fixtures::{describe, text, wait_for_fork_support};
+use super::fixtures::{describe, text};
 use super::save::is_writing;
 
 /// A save preserves write ordering and removes its temporary snapshot.
@@ -27,7 +27,6 @@ fn save_is_point_in_time() {
     let other = Cluster::start(1);
     let mount = Mount::new(&cluster);
     let target = text(saves.path());
-    wait_for_fork_support(&cluster);
     for name in 0..40 {
         fs::create_dir(mount.path().join(format!("d{name}"))).unwrap();
         fs::write(mount.path().join(format!("d{name}/random")), random_bytes(name, 99_000))
@@ -74,7 +73,6 @@ fn save_is_point_in_time() {
 #[test]
 fn save_that_stops_right_after_its_snapshot_gives_way() {
     let cluster = Cluster::start_with(1, Options { memory: "64MiB", ..Options::default() });
-    wait_for_fork_support(&cluster);
     let client =
         Client::connect(&[cluster.addresses().parse().unwrap()], Default::default()).unwrap();
     let length = client.space().unwrap().available as usize * 6 / 10;
@@ -91,7 +89,6 @@ fn save_that_stops_right_after_its_snapshot_gives_way() {
 #[test]
 fn users_snapshot_may_be_named_like_a_saves() {
     let (saves, [cluster, other]) = (TempDir::new(), [(); 2].map(|()| Cluster::start(1)));
-    wait_for_fork_support(&cluster);
     cluster.dfs_input(&["put", "-", "/file"], b"kept").ok();
     cluster.dfs_ok(&["snapshot", "/", ".dfs-save-1"]);
     cluster.dfs_ok(&["save", text(saves.path())]);
@@ -111,7 +108,6 @@ fn distinguishes_hard_links_from_forks() {
     let mount = Mount::new(&cluster);
     let copy = Mount::new(&other);
     let at = |name: &str| mount.path().join(name);
-    wait_for_fork_support(&cluster);
     let compare = |expected: &[(&str, &str, u64)]| {
         cluster.dfs_ok(&["save", text(saves.path())]);
         other.dfs_ok(&["restore", text(saves.path())]);
@@ -158,7 +154,6 @@ fn forks_are_restored_as_forks() {
     let [cluster, other] = [(); 2].map(|()| Cluster::start(1));
     let (mount, copy) = (Mount::new(&cluster), Mount::new(&other));
     let at = |name: &str| mount.path().join(name);
-    [&cluster, &other].into_iter().for_each(wait_for_fork_support);
     fs::create_dir_all(at("base/one")).unwrap();
     (0..FILES).for_each(|file| fs::write(at(&format!("base/one/{file}")), "data").unwrap());
     cluster.dfs_ok(&["fork", "/base/one", "/base/two"]);
@@ -197,7 +192,6 @@ fn skipped_file_is_retried_by_next_save() {
     let cluster = Cluster::start_with(1, options);
     let target = text(saves.path());
     let bytes = random_bytes(1, 100 * (1 << 10));
-    wait_for_fork_support(&cluster);
     cluster.dfs_ok(&["mkdir", "-p", "/d/deep"]);
     cluster.dfs_input(&["put", "-", "/d/deep/lost"], &bytes).ok();
     let located = cluster.dfs_json(&["locate", "/d/deep/lost"]);
@@ -219,7 +213,6 @@ fn damaged_save_does_not_displace_the_last_complete_one() {
     let options = Options { extra: vec!["--debug-faults"], ..Options::default() };
     let (saves, cluster) = (TempDir::new(), Cluster::start_with(1, options));
     let target = text(saves.path());
-    wait_for_fork_support(&cluster);
     let [intact, damaged] = [1, 2].map(|seed| {
         cluster.dfs_input(&["put", "-", "/file"], &random_bytes(seed, 100_000)).ok();
         cluster.dfs_json(&["save", target])["save"].as_str().unwrap().to_string()
@@ -243,7 +236,6 @@ fn snapshots_and_extended_forks_share_their_metadata_again() {
     let [cluster, other] = [(); 2].map(|()| Cluster::start(1));
     let (mount, copy) = (Mount::new(&cluster), Mount::new(&other));
     let at = |name: &str| mount.path().join(name);
-    wait_for_fork_support(&cluster);
     // The leader cannot report this path exactly.
     let (base, history) = ("base", "odd\nname");
     for directory in [base, history] {

@@ -5,8 +5,7 @@ use std::io::{self, Read};
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_client::{Call, Client, Reply};
-use dfs_proto::level::Level;
+use dfs_client::Client;
 use dfs_test_support::{
     Cluster, Mount, Options, TempDir, program, random_bytes, require, wait_until,
 };
@@ -21,11 +20,6 @@ fn start(memory: &'static str) -> (Cluster, Client) {
     let cluster = Cluster::start_with(1, Options { memory, unix: true, ..Options::default() });
     let address = cluster.addresses().parse().unwrap();
     let client = Client::connect(&[address], Default::default()).unwrap();
-    wait_until(
-        TIMEOUT,
-        "the level",
-        || matches!(client.call(Call::Map), Ok(Reply::Map(map)) if map.level == Level::OWN),
-    );
     (cluster, client)
 }
 

@@ -5,15 +5,12 @@ use dfs_proto::types::Name;
 use dfs_test_support::http::{get, http_address};
 use dfs_test_support::{Cluster, Options};
 
-use super::fixtures::wait_for_fork_support;
-
 const COUNT: u64 = 100;
 
 #[test]
 fn listing_takes_fewer_requests_than_there_are_snapshots() {
     let extra = vec!["--http", "127.0.0.1:0"];
     let cluster = Cluster::start_with(1, Options { extra, ..Options::default() });
-    wait_for_fork_support(&cluster);
     let client =
         Client::connect(&[cluster.addresses().parse().unwrap()], Default::default()).unwrap();
     let put =

@@ -14,7 +14,7 @@ use dfs_test_support::{
     Cluster, Mount, Options, TempDir, install, names, program, random_bytes, require, wait_until,
 };
 
-use super::fixtures::{describe, populate, wait_for_fork_support};
+use super::fixtures::{describe, populate};
 
 fn shell(directory: &Path, script: &str) -> String {
     let output = Command::new("bash").args(["-euc", script]).current_dir(directory).output();
@@ -115,9 +115,6 @@ fn du_lists_subdirectories_down_to_a_depth() {
     cluster.dfs_ok(&["mkdir", "-p", "/top/b", "/top/a/deep/deeper"]);
     cluster.dfs_input(&["put", "-", "/top/a/deep/file"], b"12345").ok();
     cluster.dfs_input(&["put", "-", "/top/file"], b"12").ok();
-    wait_until(Duration::from_secs(60), "the protocol level allows measuring", || {
-        cluster.dfs(&["du", "/top"]).code() == 0
-    });
     let rows = |depth: &str| {
         let usage = cluster.dfs_json(&["du", "--depth", depth, "/top", "/top/file"]);
         let row =
@@ -256,7 +253,6 @@ fn fork_snapshot_diff_and_remove() {
     let cluster = Cluster::start(3);
     let mounts = [Mount::new(&cluster), Mount::new(&cluster)];
     let at = [mounts[0].path(), mounts[1].path()];
-    wait_for_fork_support(&cluster);
     forks_are_point_in_time(&cluster, at);
     forks_are_complete_and_independent(&cluster, at);
     applications_work_in_forks(&cluster, at);
@@ -274,7 +270,6 @@ fn ownership_checks_and_full_cluster() {
     let extra = vec!["--insecure"];
     let cluster = Cluster::start_with(1, Options { memory: "64MiB", extra, ..Options::default() });
     let mount = Mount::new(&cluster);
-    wait_for_fork_support(&cluster);
     let programs = TempDir::new();
     fs::set_permissions(programs.path(), Permissions::from_mode(0o755)).unwrap();
     install(&program("dfs"), &programs.path().join("dfs"));
@@ -348,7 +343,6 @@ fn snapshots_through_snap_directory() {
     let nodes = cluster.addresses();
     let mounts = [Mount::new(&cluster), Mount::with(&["--nodes", &nodes, "-o", "snapdir"])];
     let [a, b] = [mounts[0].path(), mounts[1].path()];
-    wait_for_fork_support(&cluster);
     // A user's own `.snap` remains an ordinary directory.
     shell(a, "mkdir -p old/.snap work/sub && echo own >old/.snap/file && echo 1 >work/sub/file");
     assert_eq!(shell(b, "cat old/.snap/file; ls -A old"), "own\n.snap\n");
@@ -389,7 +383,6 @@ fn forks_that_fill_the_cluster_can_be_found_and_removed() {
     for (memory, limit_mib, advice) in cases {
         let cluster = Cluster::start_with(1, Options { memory, ..Options::default() });
         let mount = Mount::new(&cluster);
-        wait_for_fork_support(&cluster);
         let root = mount.path();
         fs::create_dir(root.join("source")).unwrap();
         for number in 0..FILES {

@@ -15,14 +15,6 @@ use dfs_test_support::{
 
 const MIB: u64 = 1 << 20;
 
-/// Waits until a new cluster has raised its protocol level enough to support quotas.
-fn wait_for_quota_support(cluster: &Cluster) {
-    cluster.dfs_ok(&["mkdir", "/ready"]);
-    let is_set = || cluster.dfs(&["quota", "/ready", "1GiB"]).code() == 0;
-    wait_until(Duration::from_secs(60), "quotas are enabled", is_set);
-    cluster.dfs_ok(&["rm", "-r", "/ready"]);
-}
-
 /// Writes until EDQUOT. Returns the number of bytes written.
 fn fill(path: &Path) -> u64 {
     fill_open(File::create(path).unwrap())
@@ -64,7 +56,6 @@ fn cached_unaligned_write_at_the_limit_gets_edquot() {
     require!(Fuse);
     let cluster = Cluster::start(1);
     let mount = Mount::new(&cluster);
-    wait_for_quota_support(&cluster);
     for round in 0..3 {
         let directory = format!("/box{round}");
         cluster.dfs_ok(&["mkdir", &directory]);
@@ -85,7 +76,6 @@ fn two_mounts_cannot_exceed_quota() {
     let cluster = Cluster::start_with(1, options);
     let a = Mount::new(&cluster);
     let b = Mount::new(&cluster);
-    wait_for_quota_support(&cluster);
     cluster.dfs_ok(&["mkdir", "/box"]);
     cluster.dfs_ok(&["quota", "/box", "500MiB", "--files", "100000"]);
     // Both mounts can buffer writes while most of the quota is unused.
@@ -125,7 +115,6 @@ fn unlinked_file_counts_until_closed() {
     with_private_descriptors(|| {
         let cluster = Cluster::start_with(1, Options { memory: "2GiB", ..Options::default() });
         let mount = Mount::new(&cluster);
-        wait_for_quota_support(&cluster);
         for (mib, rounds) in [(4, 10), (450, 1)] {
             let name = format!("/box{mib}");
             cluster.dfs_ok(&["mkdir", &name]);
@@ -147,7 +136,6 @@ fn set_show_and_remove_quota() {
     require!(Fuse, Attr);
     let cluster = Cluster::start(1);
     let mount = Mount::new(&cluster);
-    wait_for_quota_support(&cluster);
     let directory = mount.path().join("box");
     fs::create_dir_all(directory.join("below")).unwrap();
     fs::write(directory.join("below/file"), vec![1; 10_000]).unwrap();
@@ -204,7 +192,6 @@ fn user_cannot_keep_more_than_quota() {
     require!(Fuse, Root, Attr);
     let cluster = Cluster::start(1);
     let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "snapdir,max_replicas=2"]);
-    wait_for_quota_support(&cluster);
     // Each step retains more than a tenth of the quota, so ten steps must exceed it.
     for (name, step) in [
         ("snapshots", "head -c 30K /dev/urandom >f; mkdir .snap/$n; rm f"),
@@ -239,7 +226,6 @@ fn removed_snapshots_count_only_while_they_are_open() {
     require!(Fuse, Root);
     let cluster = Cluster::start(1);
     let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "snapdir"]);
-    wait_for_quota_support(&cluster);
     let home = mount.path().join("box");
     fs::create_dir(&home).unwrap();
     std::os::unix::fs::chown(&home, Some(1001), None).unwrap();
@@ -267,7 +253,6 @@ fn removed_snapshots_count_only_while_they_are_open() {
 #[test]
 fn implied_file_limit_is_explained() {
     let cluster = Cluster::start(1);
-    wait_for_quota_support(&cluster);
     cluster.dfs_ok(&["mkdir", "/box"]);
     // Each fork doubles the number of directories.
     for round in 0..13 {
@@ -284,7 +269,6 @@ fn directory_moves_between_quotas_while_it_is_written() {
     require!(Fuse);
     let cluster = Cluster::start(1);
     let mount = Mount::new(&cluster);
-    wait_for_quota_support(&cluster);
     for (path, size) in [("/large", "20GiB"), ("/small", "4MiB")] {
         cluster.dfs_ok(&["mkdir", path]);
         cluster.dfs_ok(&["quota", path, size]);
@@ -309,7 +293,6 @@ fn directory_moves_between_quotas_while_it_is_written() {
 fn with_sandbox() -> (Cluster, Mount) {
     let cluster = Cluster::start_with(1, Options { memory: "1GiB", ..Options::default() });
     let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "snapdir"]);
-    wait_for_quota_support(&cluster);
     cluster.dfs_ok(&["mkdir", "/box"]);
     std::os::unix::fs::chown(mount.path().join("box"), Some(1001), None).unwrap();
     cluster.dfs_ok(&["quota", "/box", "8MiB"]);
@@ -390,7 +373,6 @@ fn short_copies_from_outside_the_quota_are_not_refused() {
 fn commands_name_the_exceeded_limit() {
     require!(Tar);
     let cluster = Cluster::start(1);
-    wait_for_quota_support(&cluster);
     let local = TempDir::new();
     let [tree, file, archive, saves] = ["tree", "tree/0", "a.tar", "saves"]
         .map(|name| local.path().join(name).to_str().unwrap().to_string());

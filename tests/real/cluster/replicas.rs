@@ -16,11 +16,7 @@ fn create_directories(mount: &Mount) {
     for (name, value) in [("one", b"1"), ("three", b"3")] {
         let directory = mount.path().join(name);
         fs::create_dir(&directory).unwrap();
-        // A new cluster takes a few seconds to raise its protocol level.
-        wait_until(Duration::from_secs(60), "the attribute is supported", || {
-            let set = set_xattr(&directory, ATTRIBUTE, value, 0);
-            set.is_ok() || (assert_eq!(errno(set), libc::EOPNOTSUPP), false).1
-        });
+        set_xattr(&directory, ATTRIBUTE, value, 0).unwrap();
     }
 }
 

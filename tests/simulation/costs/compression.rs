@@ -90,17 +90,14 @@ fn a_full_cluster_holds_more_and_repairs() {
         let dead = cluster.kill_follower();
         cluster.await_repair(dead);
         assert_eq!(cluster.saving(), saving);
-        let host = cluster.run.plan.client_host(cluster.clients + 1);
-        cluster.run.world.older_clients.insert(host, Level::new(24));
-        for (reader, is_old) in [(cluster.client(), true), (cluster.client(), false)] {
-            let before = cluster.sent_by_all("Bytes").bytes;
-            for index in 0..count {
-                let read = cluster.read(reader, ino, (index * MIB / 4) as u64, MIB / 4);
-                assert!(read == text(index as u64, MIB / 4), "piece {index}");
-            }
-            let sent = (cluster.sent_by_all("Bytes").bytes - before) as usize;
-            assert_eq!(sent >= count * MIB / 4, is_old, "{sent} bytes for {count} pieces");
+        let reader = cluster.client();
+        let before = cluster.sent_by_all("Bytes").bytes;
+        for index in 0..count {
+            let read = cluster.read(reader, ino, (index * MIB / 4) as u64, MIB / 4);
+            assert!(read == text(index as u64, MIB / 4), "piece {index}");
         }
+        let sent = (cluster.sent_by_all("Bytes").bytes - before) as usize;
+        assert!(sent < count * MIB / 4, "{sent} bytes for {count} pieces");
     }
 }
 
@@ -328,7 +325,7 @@ fn a_plain_duplicate_is_charged_only_if_it_adds_a_replica() {
 #[test]
 fn compaction_by_any_client_keeps_data_compressed() {
     const SLOTS: usize = 8;
-    for (nodes, level) in [(3, Level::new(24)), (3, Level::new(25)), (12, Level::new(24))] {
+    for nodes in [3, 12] {
         let mut cluster = Cluster::new(4, nodes);
         // Data nodes depend on this request, so the leader must repeat it.
         cluster.run.world.dropped_kind = Some("Compress");
@@ -337,8 +334,6 @@ fn compaction_by_any_client_keeps_data_compressed() {
         let mut data = text(1, SLOTS * MIB).to_vec();
         cluster.write(writer, ino, 0, &data.clone().into());
         cluster.run.run_for(SECOND);
-        let host = cluster.run.plan.client_host(cluster.clients + 1);
-        cluster.run.world.older_clients.insert(host, level);
         let plain = cluster.client();
         // The first slot is compacted several times in quick succession.
         let rest = (MIB..SLOTS * MIB - 10).step_by(10_000);
@@ -354,7 +349,7 @@ fn compaction_by_any_client_keeps_data_compressed() {
         assert_eq!(layout.extents.len(), SLOTS);
         let namespace = cluster.leader().namespace();
         let used = namespace.space().used as usize;
-        assert!(used < SLOTS * MIB * 2 / 5, "{used} bytes on {nodes} nodes, {level:?}");
+        assert!(used < SLOTS * MIB * 2 / 5, "{used} bytes on {nodes} nodes");
         let reader = cluster.client();
         assert!(cluster.read(reader, ino, 0, SLOTS * MIB) == data);
     }

@@ -259,7 +259,7 @@ impl Cluster {
     /// its requests and uploads are complete.
     fn entries(&self) -> u64 {
         let namespace = self.leader().namespace();
-        namespace.applied() - u64::from(namespace.level() > Level::FIRST)
+        namespace.applied() - u64::from(namespace.level() > Level::OLDEST)
     }
 
     fn inline_bytes(&self) -> u64 {

@@ -160,35 +160,6 @@ fn a_call_that_waits_does_not_slow_later_ones() {
     assert_eq!(trips, 1, "only the default ACL is fetched again");
 }
 
-/// Such a client would apply the umask, and show its new files without their ACLs.
-#[test]
-fn older_clients_get_no_directory_with_a_default_acl() {
-    let mut cluster = Cluster::distant(4);
-    let team = cluster.team_directory();
-    let admin = cluster.client();
-    let racing = cluster.add(admin, ROOT, "racing", NewKind::Directory);
-    let host = cluster.run.plan.client_host(cluster.clients + 1);
-    cluster.run.world.older_clients.insert(host, Level::new(27));
-    let old = cluster.writeback_client();
-    // This ACL is in the log, but not applied, when the first mkdir arrives.
-    let set = cluster.run.send(admin, set_xattr(racing, DEFAULT_ACL, acl(0o770, 7)));
-    cluster.run.run_for(ROUND_TRIP / 4);
-    for parent in [racing, team] {
-        for number in 0..5 {
-            let new = cluster.add(old, parent, &number.to_string(), NewKind::Directory);
-            for ino in [parent, new] {
-                cluster.call(old, Call::Op(Op::AcquireWrite { ino }));
-            }
-            assert_eq!(
-                [parent, new].map(|ino| cluster.leader().namespace().writer(ino)),
-                [None; 2]
-            );
-            assert_eq!(cluster.xattr_value(old, get_acl(new)), acl(0o750, 7));
-        }
-    }
-    cluster.run.wait(set).expect("the ACL is set");
-}
-
 #[test]
 fn revoked_permissions_take_effect_at_once() {
     let mut cluster = Cluster::distant(5);

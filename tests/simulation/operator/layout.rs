@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use dfs_node::node::Start;
-use dfs_proto::cluster::map::HOST_ZONES_SINCE;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 
 use super::machine::{COUNT_MAX, Settings, address};
 use super::properties::AMPLE_MEMORY;
-use crate::plan::realistic::older_level;
 
 /// Space for about a dozen of the writers' chunks.
 const SCARCE_MEMORY: u64 = 300 << 10;
@@ -34,12 +32,17 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub fn draw(seed: u64, random: &mut Random) -> Self {
+    pub fn draw(random: &mut Random) -> Self {
         let machines = [2, 3, 3, 3, 3, 4, 4, 5][random.below(8) as usize];
         Layout {
             machines,
             replicas: if machines > 2 && random.chance(1, 8) { 3 } else { 2 },
-            level: if random.chance(1, 5) { older_level(seed, random) } else { Level::OWN },
+            level: if random.chance(1, 5) {
+                random.fork(); // Regression seeds depend on the numbers that are drawn.
+                Level::OLDEST
+            } else {
+                Level::OWN
+            },
             listed: (0..[1, 2, 3, 3, 5][random.below(5) as usize].min(machines)).collect(),
             count_max: [1, 2, 2, COUNT_MAX][random.below(4) as usize],
             has_zones: random.chance(1, 8),
@@ -49,12 +52,10 @@ impl Layout {
     }
 
     pub fn settings(&self, random: &mut Random, machine: usize) -> Settings {
-        // Groups came after hosts had become failure domains.
-        let count_max = if self.level < HOST_ZONES_SINCE { 1 } else { self.count_max };
         let is_small = self.has_small_machines && machine > 0 && random.chance(1, 2);
         Settings {
             start: self.start(machine),
-            count: count_max.min(1 + random.below(count_max as u64 + 1) as usize),
+            count: self.count_max.min(1 + random.below(self.count_max as u64 + 1) as usize),
             memory: if is_small { SCARCE_MEMORY } else { AMPLE_MEMORY << random.below(2) },
             zone: if self.has_zones { format!("rack{}", machine % 4) } else { String::new() },
             level: self.level,

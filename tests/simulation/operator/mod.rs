@@ -16,7 +16,6 @@ mod writer;
 
 use dfs_test_support::env_number;
 
-use crate::plan::realistic::assert_level_is_pinned;
 use crate::run::coverage::Coverage;
 use crate::run::panics::catch_panic;
 use operations::{Mix, OPERATIONS, Operator};
@@ -35,13 +34,6 @@ const QUICK_REGRESSION_SEEDS: [u64; 6] =
 fn operator(seed: u64, is_verbose: bool) -> Operator {
     let mix = if QUICK_REGRESSION_SEEDS.contains(&seed) { Mix::Quick } else { Mix::All };
     Operator::new(seed, mix, is_verbose)
-}
-
-#[test]
-fn regression_seeds_keep_their_levels() {
-    for seed in REGRESSION_SEEDS.into_iter().chain(QUICK_REGRESSION_SEEDS) {
-        assert_level_is_pinned(seed, operator(seed, false).layout.level);
-    }
 }
 
 #[test]

@@ -72,7 +72,7 @@ impl Operator {
         world.caches = random.chance(2, 3);
         world.writeback = world.caches;
         world.compression = crate::world::Compression::Half;
-        let mut layout = Layout::draw(seed, &mut random);
+        let mut layout = Layout::draw(&mut random);
         layout.linger = (mix == Mix::All && random.chance(1, 2)).then_some(LINGER);
         Operator { site: Site::new(world, is_verbose), mix, layout, random, next_machine: 0 }
     }
@@ -242,8 +242,8 @@ impl Operator {
     /// time. Otherwise one with ample memory stays.
     fn preempt(&mut self) -> Option<()> {
         self.site.expect("the links", |site| !site.has_outages());
-        // Older releases drain one host at a time.
-        if self.site.leader()?.map().level < Level::OWN || self.next_machine > MACHINES_MAX / 2 {
+        self.site.leader()?;
+        if self.next_machine > MACHINES_MAX / 2 {
             return None;
         }
         let are_all = self.layout.linger.is_some() && self.random.chance(1, 2);
@@ -447,8 +447,7 @@ impl Operator {
         self.await_ready();
     }
 
-    /// Removes a dead member from the map. Old releases refuse, as does a cluster that is still
-    /// looking for its chunks.
+    /// Removes a dead member from the map. A cluster that is still looking for its chunks refuses.
     fn retire(&mut self, node: NodeId) {
         let is_retired = self.site.call(Call::Drain(node)).is_ok();
         self.site.coverage.count("dead members retired", is_retired);

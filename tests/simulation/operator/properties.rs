@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_node::node::Node;
-use dfs_proto::cluster::map::{HOST_ZONES_SINCE, Member};
+use dfs_proto::cluster::map::Member;
 use dfs_proto::health::{self, Severity};
-use dfs_proto::level::Level;
 use dfs_proto::limits::INLINE_WRITE_BYTES_MAX;
 use dfs_proto::types::{ChunkHash, ClusterId, Epoch, NodeId};
 
@@ -79,10 +78,7 @@ impl Properties {
         let map = leader.map();
         let ample = map.storage_nodes().filter(|member| member.memory >= AMPLE_MEMORY);
         let zones: BTreeSet<&str> = ample.map(|member| member.zone.as_str()).collect();
-        let is_promised = is_undisturbed
-            && map.epoch == self.epoch
-            && map.level >= HOST_ZONES_SINCE
-            && zones.len() > 1;
+        let is_promised = is_undisturbed && map.epoch == self.epoch && zones.len() > 1;
         if is_promised && machines_with(world, machines, &hash) < 2 {
             return Err(format!("fsync returned with one machine holding chunk {hash}"));
         }
@@ -101,8 +97,7 @@ impl Properties {
             })
         };
         let is_spread = |hash| machines_with(world, machines, hash) > 1 || !fits_elsewhere(hash);
-        // Older releases move chunks only to their placement targets.
-        map.level < Level::new(25) || self.chunks.iter().all(is_spread)
+        self.chunks.iter().all(is_spread)
     }
 
     pub fn check(&mut self, world: &World, machines: &Machines) -> Result<(), String> {
@@ -117,8 +112,7 @@ impl Properties {
         let since = self.healthy_since.unwrap_or(world.now);
         self.healthy_since = leader.is_some_and(is_healthy_on_three_hosts).then_some(since);
         let may_lose_host = self.may_lose_host(world.now);
-        let knows_zones = |leader: &&Node| leader.map().level >= HOST_ZONES_SINCE;
-        if let Some(leader) = leader.filter(|_| may_lose_host).filter(knows_zones) {
+        if let Some(leader) = leader.filter(|_| may_lose_host) {
             check_zones(world, machines, leader, &self.chunks)?;
         }
         for hash in &self.chunks {

@@ -9,7 +9,6 @@
 
 use std::ops::Range;
 
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::types::Address;
@@ -197,14 +196,13 @@ pub struct Plan {
     pub batches: bool,
     /// The worker threads of clients and mounts, if they have any.
     pub workers: Option<WorkerOptions>,
-    /// Number of nodes, starting at host 0, that run an older release until restarted.
+    /// Number of nodes, starting at host 0, that run the previous release until restarted. If
+    /// there are any, so does the first client.
     pub older_nodes: usize,
     /// Number of metadata nodes.
     pub metadata_nodes: usize,
     /// Number of nodes that may legitimately be declared dead.
     pub victims: usize,
-    /// Protocol level of the older nodes and of the first client.
-    pub older_level: Level,
     /// The machine of each node; empty if each has its own.
     pub machines: Vec<usize>,
     /// How much of the capacity is used before the workload begins.
@@ -329,7 +327,6 @@ impl Plan {
             },
             metadata_nodes: limits::METADATA_NODES_MAX,
             victims: 1,
-            older_level: Level::FIRST,
             machines: Vec::new(),
             fill_percent: 0,
             drift_ppm: 100,
@@ -355,10 +352,10 @@ impl Plan {
     /// remainders unless the nodes are tiny.
     ///
     /// A prefilled cluster has only small chunks, so fragmentation does not matter. It may still
-    /// lack space if more than one node is absent, or if some nodes run an older release.
+    /// lack space if more than one node is absent.
     pub fn may_lack_space(&self) -> bool {
         if self.fill_percent > 0 {
-            return self.victims > 1 || self.attrition || self.older_nodes > 0;
+            return self.victims > 1 || self.attrition;
         }
         let least = self.nodes.iter().copied().filter(|memory| *memory > 0).min().unwrap_or(0);
         least < self.nodes.len() as u64 * 2 * limits::CHUNK_BYTES_MAX as u64

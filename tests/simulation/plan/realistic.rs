@@ -4,21 +4,11 @@
 //! None destroys the RAM of more than one failure domain at a time, so no acknowledged change may
 //! be lost.
 
-use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 
 use super::{Fault, LEADER, Outage, PanicIn, Plan, Trigger};
 use crate::world::{Death, MILLISECOND, SECOND};
 
-/// The levels of the first releases. From `EVERY_LEVEL_RELEASED_SINCE` on, each level is a release.
-const EARLY_RELEASED_LEVELS: [u16; 2] = [12, 22];
-const EVERY_LEVEL_RELEASED_SINCE: u16 = 24;
-pub const LAST_RELEASE: Level = Level::new(Level::OWN.number() - 1);
-/// Regression seeds, of these plans and of the operator, keep the level at which they found their
-/// bug. Other seeds may get a different level in each release.
-const PINNED_LEVELS: [(u64, u16); 4] = [(5857, 14), (101_643, 25), (200_514, 26), (40_009_914, 24)];
-/// Levels of commits between releases, which must be upgradable too. Level 13 was never in use.
-const INTERMEDIATE_LEVELS: [u16; 9] = [14, 15, 16, 17, 18, 19, 20, 21, 23];
 /// Total memory of a prefilled cluster. Hashing more data would dominate the run time.
 const FILLED_MEMORY: u64 = 48 << 20;
 
@@ -60,10 +50,10 @@ impl Plan {
         Plan::with_scenario(seed, random, scenario)
     }
 
-    /// A rolling upgrade from this level.
-    pub fn upgrade_from(seed: u64, older_level: Level) -> Plan {
+    /// A rolling upgrade from the previous release.
+    pub fn upgrade(seed: u64) -> Plan {
         let random = &mut Random::new(seed ^ 0x09a4_0000_0000);
-        Plan { older_level, ..Plan::with_scenario(seed, random, Scenario::Upgrade) }
+        Plan::with_scenario(seed, random, Scenario::Upgrade)
     }
 
     fn with_scenario(seed: u64, random: &mut Random, scenario: Scenario) -> Plan {
@@ -189,7 +179,7 @@ impl Plan {
     }
 
     fn add_older_nodes(&mut self, random: &mut Random) {
-        self.older_level = older_level(self.seed, random);
+        random.fork(); // Regression seeds depend on the numbers that are drawn.
         self.older_nodes = 1 + random.below(self.nodes.len() as u64) as usize;
     }
 
@@ -225,41 +215,6 @@ fn outage(random: &mut Random, seconds_min: u64, seconds_max: u64) -> Outage {
     Outage { length, is_stopped: random.chance(1, 2) }
 }
 
-/// A random earlier level. Of six cases, three get the last release, and two an older one.
-pub fn older_level(seed: u64, random: &mut Random) -> Level {
-    // Always take one number, so that the rest of the seed does not depend on the levels.
-    let random = &mut random.fork();
-    let later_releases = EVERY_LEVEL_RELEASED_SINCE..LAST_RELEASE.number();
-    let releases = Vec::from_iter(EARLY_RELEASED_LEVELS.into_iter().chain(later_releases));
-
-    let drawn = match random.below(6) {
-        0..=2 => LAST_RELEASE.number(),
-        3..=4 => pick(random, &releases),
-        _ => pick(random, &INTERMEDIATE_LEVELS),
-    };
-    pinned_level(seed).unwrap_or(Level::new(drawn))
-}
-
-fn pinned_level(seed: u64) -> Option<Level> {
-    PINNED_LEVELS.iter().find(|(pinned, _)| *pinned == seed).map(|(_, level)| Level::new(*level))
-}
-
-/// Fails if the next release could change the `level` at which a regression seed runs.
-pub fn assert_level_is_pinned(seed: u64, level: Level) {
-    let is_stable = level == Level::OWN || pinned_level(seed) == Some(level);
-    assert!(is_stable, "add ({seed}, {}) to PINNED_LEVELS", level.number());
-}
-
 fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
     choices[random.below(choices.len() as u64) as usize]
-}
-
-#[test]
-fn every_older_level_is_drawn() {
-    let random = &mut Random::new(1);
-    let drawn = Vec::from_iter((0..1000).map(|seed| older_level(seed, random).number()));
-
-    for level in Level::FIRST.number()..Level::OWN.number() {
-        assert_eq!(drawn.contains(&level), level != 13, "level {level}");
-    }
 }

@@ -169,17 +169,11 @@ impl Run {
         }
         if !plan.faults.is_empty() && plan.seed % 8 >= 4 {
             world.use_short_times();
-            if plan.older_nodes > 0 {
-                // Older releases lack this option, so a dead mount can block others for 90 s. Only
-                // a timeout below 10 s bounds that wait.
-                world.revoke_after = None;
-                world.op_timeout = Some(limits::OP_TIMEOUT - Duration::from_millis(1));
-            }
         }
         world.workers = plan.workers;
         world.drift_ppm = plan.drift_ppm;
         if plan.older_nodes > 0 {
-            world.older_clients.insert(plan.client_host(0), plan.older_level);
+            world.older_clients.insert(plan.client_host(0), Level::OLDEST);
         }
         let clients = vec![None; plan.clients];
         Run {
@@ -236,8 +230,8 @@ impl Run {
             zone: self.plan.zones.get(host).copied().unwrap_or_default().into(),
             id: reused.then_some(NodeId(host as u64 + 1)),
             injected_bug: self.bug,
-            level: if is_older { self.plan.older_level } else { Level::OWN },
-            trees: self.plan.metadata_nodes,
+            level: if is_older { Level::OLDEST } else { Level::OWN },
+            metadata_nodes: self.plan.metadata_nodes,
             ..NodeConfig::new(self.plan.address(host), self.plan.nodes[host], start)
         };
         self.world.start_node(host, self.plan.address(host), config)
@@ -745,7 +739,7 @@ impl Run {
         coverage.count("seeds 70 to 95 % full", plan.fill_percent > 0);
         let is_shared = plan.machines.windows(2).any(|pair| pair[0] == pair[1]);
         coverage.count("seeds with several nodes per host", is_shared);
-        let oldest = if plan.older_nodes > 0 { plan.older_level } else { Level::OWN };
+        let oldest = if plan.older_nodes > 0 { Level::OLDEST } else { Level::OWN };
         coverage.count("seeds by oldest peer", oldest.number());
     }
 

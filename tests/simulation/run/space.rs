@@ -10,7 +10,6 @@ use dfs_test_support::compressible_bytes;
 
 use super::*;
 use crate::calls::remove_tree;
-use crate::workloads::subtrees::SUBTREES_SINCE;
 
 const BALLAST_CHUNK_BYTES: u64 = 128 << 10;
 /// Upper bound on the space that one workload call needs in a prefilled cluster.
@@ -120,18 +119,15 @@ impl Run {
         self.checks.check_all_invariants(&self.world);
     }
 
-    /// Empties a directory by subtree removal, or entry by entry at older protocol levels.
+    /// Empties a directory .
     pub(super) fn remove_all(&mut self, client: Pid, parent: InodeId) {
         for entry in self.list(client, parent).expect("a listing") {
             let name = entry.name;
             let attributes = entry.attributes;
             let call = if attributes.kind != FileKind::Directory {
                 Call::Op(Op::Unlink { parent, name })
-            } else if self.level() >= SUBTREES_SINCE {
-                remove_tree(parent, name)
             } else {
-                self.remove_all(client, attributes.ino);
-                Call::Op(Op::Rmdir { parent, name })
+                remove_tree(parent, name)
             };
             self.call(client, call).expect("a removal");
         }

@@ -204,7 +204,6 @@ pub fn fork_busy_directory(plan: Plan, bug: Option<InjectedBug>) {
     (run.world.caches, run.world.writeback) = (true, true);
     run.form();
     let clients: Vec<Pid> = (0..=WRITERS).map(|client| run.start_client(client)).collect();
-    // Wait until the leader has raised the protocol level to one that supports forks.
     run.run_for(14 * SECOND);
     let source = create_delegated(&mut run, clients[0], ROOT, "source", NewKind::Directory);
     // A quota enables usage accounting, so the invariant checks verify that too.

@@ -18,7 +18,7 @@ use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes};
 
-use super::busy_directories::cluster::{Cluster, OLD_LEVEL};
+use super::busy_directories::cluster::Cluster;
 use super::patience::stat;
 use crate::calls::{acl, name, set_xattr};
 use crate::kernel::Linux;
@@ -60,7 +60,7 @@ impl Scene {
     fn new(seed: u64, bug: Option<SharingBug>, is_worker_old: bool) -> Scene {
         let mut cluster = Cluster::new(seed, bug, Level::OWN, 256 << 20);
         if is_worker_old {
-            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), OLD_LEVEL);
+            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), Level::OLDEST);
         }
         Scene::in_cluster(cluster)
     }
@@ -288,17 +288,14 @@ fn set_reachable(run: &mut Run, is_reachable: bool) {
 }
 
 pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
-    // The mounts of earlier releases buffer new permissions, so their directories must block.
-    let is_worker_old = seed % 6 == 5;
-    let bug = bug.or(is_worker_old.then_some(SharingBug::PermissionsBuffered));
-    let mut scene = Scene::new(seed, bug, is_worker_old);
+    let mut scene = Scene::new(seed, bug, seed % 6 == 5);
     if seed % 4 == 3 {
         scene
             .cluster
             .run
             .world
             .older_clients
-            .insert(scene.cluster.run.plan.client_host(1), OLD_LEVEL);
+            .insert(scene.cluster.run.plan.client_host(1), Level::OLDEST);
     }
     let (host, nodes) = (scene.cluster.run.plan.client_host(1), scene.cluster.run.addresses());
     let passer = scene.cluster.run.world.start_mount(host, nodes);
@@ -330,7 +327,7 @@ pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
         scene.cluster.run.begin(Fault::Crash { host: LEADER, death, restart_after });
     }
 
-    let open = if is_worker_old { Vec::new() } else { scene.open_queries() };
+    let open = scene.open_queries();
     let entries =
         scene.entries.keys().filter(|(parent, _)| *parent == ROOT || ever.contains(parent));
     let lookups = entries.cloned().map(|(parent, name)| Query::Lookup { parent, name });

@@ -297,20 +297,6 @@ fn late_requests_make_nobody_wait_for_a_process_that_has_exited() {
 }
 
 #[test]
-fn older_clients_wait_if_they_can() {
-    for (level, expected) in [(27, AFTER_LEASE), (28, AFTER_GRACE)] {
-        let mut scene = Scene::new(1);
-        scene.run.world.older_clients.insert(scene.run.plan.client_host(3), Level::new(level));
-        let older = scene.run.start_client(3);
-        scene.pause_holder();
-
-        scene.run.call_ok(older, stat(scene.file));
-        scene.assert_elapsed(expected);
-        assert_eq!(scene.run.namespace().writer(scene.directory), Some(scene.session));
-    }
-}
-
-#[test]
 fn status_names_the_awaited_client_and_eviction_ends_the_wait() {
     let mut scene = Scene::new(1);
     scene.pause_holder();

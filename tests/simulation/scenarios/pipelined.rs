@@ -22,7 +22,7 @@ use dfs_proto::wire::namespace::{
     NewKind, Query, QueryReply, RenameMode, SetAttributes, SetTime, WriteAt,
 };
 
-use super::busy_directories::cluster::{Cluster, OLD_LEVEL};
+use super::busy_directories::cluster::Cluster;
 use crate::calls::{name, write};
 use crate::kernel::{Kernel, OpenFile};
 use crate::plan::Fault;
@@ -220,11 +220,11 @@ struct Scene {
 
 impl Scene {
     fn new(seed: u64, bug: Option<SharingBug>, trouble: Trouble) -> Scene {
-        let level = if seed % 11 == 10 { OLD_LEVEL } else { Level::OWN };
+        let level = if seed % 11 == 10 { Level::OLDEST } else { Level::OWN };
         let memory = if trouble == Trouble::FullCluster { 16 << 20 } else { 256 << 20 };
         let mut cluster = Cluster::new(seed, bug, level, memory);
         if seed % 5 == 4 {
-            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), OLD_LEVEL);
+            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), Level::OLDEST);
         }
         if matches!(trouble, Trouble::Crashes | Trouble::Revocations) {
             cluster.run.world.revoke_after = Some(Duration::from_secs(4));

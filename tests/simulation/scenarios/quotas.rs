@@ -79,7 +79,6 @@ fn two_clients_fill_a_quota(plan: Plan) {
     let seed = plan.seed;
     let mut run = start(plan, 2);
     let clients = [run.start_client(0), run.start_client(1)];
-    // Wait until the leader has raised the protocol level to one that supports quotas.
     run.run_for(14 * SECOND);
     let top = create_delegated(&mut run, clients[0], ROOT, "top", NewKind::Directory);
     let limits = Some(QuotaLimits { bytes: Some(LIMIT), files: None });
@@ -139,7 +138,7 @@ fn random_changes_at_the_limit(plan: Plan) {
     let mut random = Random::new(plan.seed);
     let mut run = start(plan, 4);
     let older = run.plan.client_host(3);
-    run.world.older_clients.insert(older, Level::new(23));
+    run.world.older_clients.insert(older, Level::OLDEST);
     let clients = [0, 1, 2, 3].map(|number| run.start_client(number));
     run.run_for(14 * SECOND);
     let top = create_delegated(&mut run, clients[0], ROOT, "top", NewKind::Directory);

@@ -7,7 +7,7 @@ use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
 use dfs_proto::posix::xattr::{XattrCondition, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::namespace::{NewKind, Op, Query, WriteAt};
+use dfs_proto::wire::namespace::{NewKind, Op, WriteAt};
 
 use crate::calls::{create_delegated, create_file, read, write};
 use crate::plan::Plan;
@@ -17,19 +17,13 @@ use crate::with_seeds;
 use crate::world::network::Pid;
 use crate::world::{Death, SECOND};
 
-/// Forms a cluster whose protocol level supports per-directory replica counts.
 fn formed(plan: Plan) -> Run {
     let mut run = Run::new(Plan { older_nodes: 0, ..plan }, None);
     run.form();
-    // The leader first waits for nodes of older releases, and then raises the protocol level.
-    run.run_for(14 * SECOND);
     run
 }
 
 fn set_replicas(run: &mut Run, client: Pid, ino: InodeId, count: u8) {
-    // Make another call first, so that the client learns that the cluster's protocol level supports
-    // the attribute.
-    run.call(client, Call::Query(Query::Attributes { ino })).expect("a directory");
     let name = XattrName::new(REPLICAS_ATTRIBUTE).unwrap();
     let value = count.to_string().into();
     let condition = XattrCondition::default();

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
+use dfs_proto::posix::locks::LOCK_DELEGATION_KEY;
 use dfs_proto::posix::locks::{LockKind, LockMode};
 use dfs_proto::random::Random;
 use dfs_proto::types::{ByteRange, InodeId, Name, ROOT};
-use dfs_proto::wire::internal::LOCK_DELEGATION_KEY;
 use dfs_proto::wire::namespace::{LockWait, NewKind, Op, Query, RenameMode, WriteAt};
 
 use super::patience::{flock, quiet_plan, stat};

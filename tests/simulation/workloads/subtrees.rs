@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -21,7 +20,6 @@ use crate::run::Run;
 use crate::world::network::Pid;
 use crate::world::{Death, MILLISECOND};
 
-pub const SUBTREES_SINCE: Level = Level::new(16);
 const DIRECTORIES_MAX: usize = 6;
 /// This client's number, as an offset from `plan.clients`.
 const CLIENT: usize = 5;
@@ -95,7 +93,7 @@ impl Subtrees {
         let chosen = self.directories[index].clone();
         let is_writable = chosen.snapshot_of.is_none();
         let may_add = self.directories.len() < DIRECTORIES_MAX;
-        match self.random.below(if run.level() < SUBTREES_SINCE { 7 } else { 16 }) {
+        match self.random.below(16) {
             0..=5 if is_writable => {
                 let mut changed = self.directories.swap_remove(index);
                 let what = self.change_file(run, &mut changed)?;

@@ -869,7 +869,7 @@ impl World {
         });
     }
 
-    fn send_frame(&mut self, pid: Pid, link: LinkId, mut frame: Frame) {
+    fn send_frame(&mut self, pid: Pid, link: LinkId, frame: Frame) {
         self.open_requests.on_sent(self.now, pid, link, &frame);
         let Some(&(id, end)) = self.network.links.get(&(pid, link)) else { return };
         let Some(connection) = self.network.connections.get(&id) else { return };
@@ -890,7 +890,6 @@ impl World {
         {
             *self.refused_chunks.entry(connection.ends[1 - end].pid).or_default() += 1;
         }
-        frame.body.downgrade(level);
         let bytes = level
             .on_link(|| codec::encode(&frame.body, codec::body_bytes_max(lane)))
             .unwrap_or_else(|status| panic!("cannot be sent ({status}): {:?}", frame.body));

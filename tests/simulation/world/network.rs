@@ -148,7 +148,7 @@ impl Network {
             Connection {
                 ends,
                 hello,
-                level: Level::FIRST,
+                level: Level::OLDEST,
                 liveness: Liveness::new(&hello),
                 dead: None,
             },

@@ -5,9 +5,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use dfs_proto::internal::WRITE_IF_SINCE;
-use dfs_proto::level::Level;
-use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
+use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::posix::pages::{PAGE_BYTES, touched};
 use dfs_proto::types::InodeId;
 
@@ -86,11 +84,9 @@ impl Diff {
         changed.any(|at| current.get(at).is_none_or(|it| ![twin[at], self.bytes[at]].contains(it)))
     }
 
-    /// The writes for a cluster at this level: plain runs if they are few, and otherwise a merge.
-    pub fn writes(&self, level: Level) -> Vec<Diff> {
-        // An older cluster merges only under the write delegation. One commit is not worth that.
-        let runs_max = if level < WRITE_IF_SINCE { WRITE_PATCHES_MAX } else { PLAIN_RUNS_MAX };
-        if self.twin.is_none() || self.has_more_runs_than(runs_max) {
+    /// The writes to make: plain runs if they are few, and otherwise a merge.
+    pub fn writes(&self) -> Vec<Diff> {
+        if self.twin.is_none() || self.has_more_runs_than(PLAIN_RUNS_MAX) {
             vec![self.clone()]
         } else {
             self.runs().collect()

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use dfs_client::Call;
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -16,8 +15,6 @@ use crate::fs::requests::{Handle, KernelInvalidation, Reply, Request};
 /// What the rest of the mount knows when an event occurs.
 pub(crate) struct Facts<'a> {
     pub now: Time,
-    /// The cluster's protocol level, once it is known.
-    pub level: Option<Level>,
     /// Whether the session's lease is valid. It expires a few seconds into an outage.
     pub has_lease: bool,
     /// Whether the kernel takes a page for clean as soon as it has queued a copy. `munmap` then
@@ -41,7 +38,6 @@ pub(crate) struct FileFacts {
     pub is_pinned: bool,
     /// Whether any delegation shows that no other mount has changed the file since it was seen.
     pub is_leased: bool,
-    pub is_under_quota: bool,
     pub may_have_holes: bool,
     /// Whether the kernel may have pages, or writebacks that it has yet to send.
     pub has_pages: bool,

@@ -17,7 +17,6 @@
 use std::time::Duration;
 
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::store_claims::EXCLUSIVE_CLAIMS_SINCE;
 
 use super::Mappings;
 use super::barriers::{Awaited, Blocked, Pending};
@@ -34,10 +33,6 @@ const READ_DELAY: Duration = Duration::from_millis(100);
 const READ_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long an open waits for the write delegation, before it drops the pages after all.
 const DELEGATION_WAIT_MAX: Duration = Duration::from_secs(1);
-
-pub(super) fn has_exclusive_claims(facts: &Facts) -> bool {
-    facts.level.is_some_and(|level| level >= EXCLUSIVE_CLAIMS_SINCE)
-}
 
 impl Mappings {
     /// Observes which pages a request reads or changes. For a read into pages that other mounts may
@@ -63,7 +58,7 @@ impl Mappings {
                     old = Some(self.twins.contents(ino, range.offset..range.end()));
                     self.actions.push(Action::MayHaveStores);
                 }
-                state.pages = self.on_transfer(facts, ino, &file, request);
+                state.pages = self.on_transfer(ino, &file, request);
             }
             _ => state.pages = self.twins.on_request(request, |_| false),
         }
@@ -83,7 +78,6 @@ impl Mappings {
     /// Observes a read or cached write of a mappable file.
     fn on_transfer(
         &mut self,
-        facts: &Facts,
         ino: InodeId,
         file: &FileFacts,
         request: &Request,
@@ -95,7 +89,7 @@ impl Mappings {
         // The kernel may zero the page at an outdated size, which only a twin can tell from stores.
         let is_size_current = file.sizes.is_none_or(|(kernel, size)| kernel >= size);
         let is_delegated = file.delegation == WriteDelegation::Valid
-            && self.may_rely_on_delegation(facts, file)
+            && self.handover_sequence.is_none()
             && is_size_current;
         let change = self.twins.on_request(request, |_| is_delegated);
         self.drop_zeroed_pages();
@@ -149,7 +143,7 @@ impl Mappings {
         }
 
         let may_keep = !self.twins.lacks_twins(ino)
-            || self.may_rely_on_delegation(facts, &file) && self.pin_delegation(ino, &file);
+            || self.handover_sequence.is_none() && self.pin_delegation(ino, &file);
         if may_keep {
             self.actions.push(Action::MayHaveStores);
         } else {
@@ -180,7 +174,7 @@ impl Mappings {
 
         let file = (facts.file)(ino);
         let has_many = file.cached_bytes > self.delegation_threshold() as u64;
-        (has_many && file.is_leased && self.may_rely_on_delegation(facts, &file)).then_some(ino)
+        (has_many && file.is_leased && self.handover_sequence.is_none()).then_some(ino)
     }
 
     /// The size of twins that justifies a write delegation. The rest of the budget is for the reads
@@ -197,7 +191,7 @@ impl Mappings {
         if self.twins.table().memory() > self.delegation_threshold()
             && let file = (facts.file)(ino)
             && !file.delegation.is_held()
-            && self.may_rely_on_delegation(facts, &file)
+            && self.handover_sequence.is_none()
             && self.delegation_requests.insert(ino)
         {
             self.actions.push(Action::RequestDelegation(ino));
@@ -256,9 +250,6 @@ impl Mappings {
         let Some(&Blocked::Recall { ino, is_claimed, .. }) = self.barriers.get(id) else { return };
         if buffered.contains(&ino) {
             self.actions.push(Action::WatchDrain { id, ino });
-        } else if !has_exclusive_claims(facts) {
-            // Without them, all pages under a quota have twins.
-            self.barriers.take(id).into_iter().for_each(|recall| self.proceed(facts, recall));
         } else if !is_claimed {
             // This supersedes any earlier claim, which may be shared.
             self.request_claim(facts, ino);
@@ -277,12 +268,6 @@ impl Mappings {
             self.actions.push(Action::PinDelegation(ino));
         }
         is_valid
-    }
-
-    /// Whether the write delegation would let the file's pages do without twins.
-    fn may_rely_on_delegation(&self, facts: &Facts, file: &FileFacts) -> bool {
-        let may_deadlock = file.is_under_quota && !has_exclusive_claims(facts);
-        self.handover_sequence.is_none() && !may_deadlock
     }
 
     /// Tells the twins up to `end` where the kernel's size is.

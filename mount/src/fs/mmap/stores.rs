@@ -20,13 +20,11 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::store_claims::STORE_CLAIMS_SINCE;
 
 use super::Mappings;
 use super::claims::Stage;
 use super::diff::{Diff, Writeback};
 use super::interface::{Action, Facts, Purpose, WriteDelegation};
-use super::pages::has_exclusive_claims;
 use super::writeback_queue::{Conditions, Cover, QueuedWriteback, State, Step};
 use crate::fs::requests::{Reply, Request};
 
@@ -97,7 +95,7 @@ impl Mappings {
                 has_work = true;
                 match step {
                     Step::Check => self.check_late_stores(token),
-                    Step::Write => self.write(facts, token),
+                    Step::Write => self.write(token),
                     Step::Detach => self.detach(token),
                 }
             }
@@ -133,16 +131,15 @@ impl Mappings {
 
         match error {
             Some(status) => self.on_written(facts, token, Err(status), None),
-            None => self.write(facts, token),
+            None => self.write(token),
         }
     }
 
-    fn write(&mut self, facts: &Facts, token: u64) {
+    fn write(&mut self, token: u64) {
         let queued = self.queued(token);
         let QueuedWriteback { ino, handle, sync, .. } = *queued;
         let (offset, length) = (queued.bytes.start, queued.length() as u32);
-        let level = facts.level.unwrap_or_default();
-        let parts = queued.parts.iter().flat_map(|part| part.writes(level)).collect();
+        let parts = queued.parts.iter().flat_map(Diff::writes).collect();
         let parts = self.space.divide_diffs(ino, parts);
 
         if !matches!(&parts[..], [part] if part.twin.is_none() && part.range() == queued.bytes) {
@@ -281,12 +278,10 @@ impl Mappings {
     fn cover(&self, facts: &Facts, ino: InodeId) -> Cover {
         let file = (facts.file)(ino);
         let is_delegated = file.is_pinned && file.delegation != WriteDelegation::Recalled;
-        let is_old_cluster = facts.level.is_some_and(|level| level < STORE_CLAIMS_SINCE);
         match self.claims.stage(ino) {
             _ if is_delegated => Cover::Present,
             Some(Stage::Held) => Cover::Present,
             Some(Stage::Refused) => Cover::Unobtainable,
-            None if is_old_cluster => Cover::Unobtainable,
             _ => Cover::Missing,
         }
     }
@@ -297,9 +292,7 @@ impl Mappings {
         self.claims.request(facts.now, ino);
 
         // While a recall waits, its delegation is held, which makes the claim exclusive.
-        if has_exclusive_claims(facts) {
-            self.barriers.mark_claimed(ino);
-        }
+        self.barriers.mark_claimed(ino);
         // The data version will not show that other claimants hold stores for these pages.
         if !(facts.file)(ino).is_leased {
             self.actions.push(Action::MarkStale { ino, bytes: 0..limits::FILE_BYTES_MAX });

@@ -1,7 +1,6 @@
 //! Drives [`Mappings`] with one file, without a client or a kernel.
 
 use dfs_client::Call;
-use dfs_proto::level::Level;
 use dfs_proto::types::{ByteRange, SessionId};
 use dfs_proto::wire::namespace::Op;
 
@@ -39,7 +38,6 @@ impl Scene {
     fn on<R>(&mut self, event: impl FnOnce(&mut Mappings, &Facts) -> R) -> Vec<Action> {
         let facts = Facts {
             now: self.now,
-            level: Some(Level::OWN),
             has_lease: true,
             queues_writebacks: false,
             is_durable: false,

@@ -300,10 +300,6 @@ pub(super) enum Continuation {
     /// Continue the ownership check for a snapshot promotion: look up the snapshot, then fetch its
     /// subtree totals, which show whether one user owns all of it.
     PromoteSnapshot(Box<Promotion>),
-    /// Reply to statfs, or fall back to cluster-wide totals if the cluster lacks quota support.
-    Space {
-        token: Token,
-    },
     /// Reply with the stored usage xattr, or compute the usage if none is stored.
     Usage {
         token: Token,
@@ -364,7 +360,6 @@ impl Continuation {
             | Whiteout { token, .. }
             | ReadMark { token, .. }
             | ChargeSnapshot { token, .. }
-            | Space { token, .. }
             | Usage { token, .. }
             | List { token, .. }
             | Lock { token, .. } => Some(*token),

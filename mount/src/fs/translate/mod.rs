@@ -295,7 +295,6 @@ impl Translator {
                 Err(Status::NoData) => calls.op(token, ReplyKind::Usage, Op::Measure(ino)),
                 result => self.send_result(token, ReplyKind::Xattr, result),
             },
-            Continuation::Space { token } => quotas::on_statfs(calls, token, result),
             Continuation::CheckWritable { ino, open } => match result {
                 Ok(_) => opens.on_writable(calls, set_id, ino, open),
                 Err(status) => opens.on_open_failed(calls, open, status),

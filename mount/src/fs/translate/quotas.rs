@@ -2,35 +2,21 @@
 //! a directory's quota. The `trusted.dfs.quota` xattr, which Linux restricts to root, gets and sets
 //! the limits.
 
-use dfs_client::Call;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Op, Query};
 use dfs_proto::wire::quota::{QuotaLimits, SetQuota};
 
-use super::calls::{CallQueue, Continuation};
-use super::replies::{ReplyKind, to_reply};
-use crate::fs::requests::{Reply, Request, Token};
+use super::calls::CallQueue;
+use super::replies::ReplyKind;
+use crate::fs::requests::{Request, Token};
 
 /// The value has the form `bytes=20000000 files=1000`. Either limit may be omitted.
 const QUOTA_XATTR: &[u8] = b"trusted.dfs.quota";
 
 /// Starts a statfs(2) for this inode.
 pub(super) fn statfs(calls: &mut CallQueue, token: Token, ino: InodeId) {
-    calls.call(Continuation::Space { token }, Call::Query(Query::SpaceIn(ino)));
-}
-
-/// Replies to statfs(2). Falls back to cluster-wide totals if the cluster lacks quota support.
-pub(super) fn on_statfs(
-    calls: &mut CallQueue,
-    token: Token,
-    result: Result<dfs_client::Reply, Status>,
-) {
-    if matches!(result, Err(Status::NotSupported)) {
-        return calls.query(token, ReplyKind::Space, Query::Space);
-    }
-    let reply = result.and_then(|reply| to_reply(ReplyKind::Space, reply));
-    calls.reply(token, reply.unwrap_or_else(Reply::Error));
+    calls.query(token, ReplyKind::Space, Query::SpaceIn(ino));
 }
 
 /// Handles a request for the quota xattr, or returns `false` for any other request. Fails with

@@ -88,12 +88,10 @@ impl ReadableCheck {
     }
 }
 
-/// The result of `Query::OwnerAccess`. An older leader promises nothing.
+/// The result of `Query::OwnerAccess`.
 pub(super) fn owner_access(result: Result<Reply, Status>) -> Result<OwnerAccess, Status> {
-    match result {
-        Ok(Reply::Query(QueryReply::OwnerAccess(access))) => Ok(access),
-        Ok(_) => Err(Status::Malformed),
-        Err(Status::NotSupported) => Ok(OwnerAccess::default()),
-        Err(status) => Err(status),
+    match result? {
+        Reply::Query(QueryReply::OwnerAccess(access)) => Ok(access),
+        _ => Err(Status::Malformed),
     }
 }

@@ -228,7 +228,6 @@ pub(super) fn on_step(
             Err(
                 Status::Exists
                 | Status::NotPermitted
-                | Status::NotSupported
                 | Status::ReadOnly
                 | Status::RoleTooLow
                 | Status::NoSpace,

@@ -23,7 +23,7 @@ use crate::namespace::ops::usage::{
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{
     Backref, Body, Directory, Entry, File, Frozen, HardLinks, Inode, NameBytes, PACKED_AFTER,
-    PACKED_SINCE, frozen_inode, is_frozen,
+    frozen_inode, is_frozen,
 };
 
 /// Maximum number of directory entries frozen per log entry.
@@ -151,8 +151,8 @@ impl Namespace {
         let mut inode = self.store.inode(directory).map(Cow::into_owned).ok_or(Status::Stale)?;
         let mut frozen = Frozen { images: 1, ..Frozen::default() };
         frozen.totals.owner = Some(inode.uid);
-        frozen.owner_access = self.initial_owner_access(&inode);
-        (inode.links, inode.backref) = (2, self.image_backref(directory));
+        frozen.owner_access = inode.owner_access();
+        (inode.links, inode.backref) = (2, Backref::frozen_from(directory, false));
         if let Some(quota) = self.quota_policy(directory) {
             frozen.extra.get_or_insert_default().quota = Some(quota);
         }
@@ -170,11 +170,10 @@ impl Namespace {
         frozen_inode(self.header.last_frozen)
     }
 
-    /// The last sequence number assigned to a frozen inode. From protocol level `PACKED_SINCE` on,
-    /// it is at least `PACKED_AFTER`. Only inodes numbered above that value can be charged for the
-    /// smaller, packed form in memory accounting; see `tables/packed.rs`.
+    /// The last sequence number assigned to a frozen inode. It is at least `PACKED_AFTER`; see
+    /// `tables/packed.rs`.
     fn last_frozen(&self) -> u64 {
-        self.header.last_frozen.max(if self.level() >= PACKED_SINCE { PACKED_AFTER } else { 0 })
+        self.header.last_frozen.max(PACKED_AFTER)
     }
 
     /// Adds the entries that the image still lacks. `image_inode` is the image's inode, which the

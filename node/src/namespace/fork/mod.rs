@@ -23,7 +23,7 @@ use std::ops::RangeInclusive;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
-use dfs_proto::wire::internal::{CONFINED_ROOT, CONFINED_ROOT_SINCE};
+use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::names::LINKS_MAX;
 use dfs_proto::wire::namespace::{Fork, OpReply, Origin};
 
@@ -47,7 +47,7 @@ impl Namespace {
         if self.live_directory(*source)?.is_snap_dir() {
             return Err(Status::InvalidArgument);
         }
-        let is_root = *required_owner == Some(CONFINED_ROOT) && self.level() >= CONFINED_ROOT_SINCE;
+        let is_root = *required_owner == Some(CONFINED_ROOT);
         if is_snapshot && !is_root {
             self.check_owner(*source, *required_owner)?;
         }

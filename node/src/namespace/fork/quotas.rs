@@ -9,20 +9,16 @@
 //! quota. If a directory below the source has a quota, forking into another quota fails, just as
 //! renaming the source there would.
 
-use dfs_proto::level::Level;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::quota::{Quota, QuotaPolicy, QuotaUsage};
 
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Frozen, Inode, OwnQuota};
 
-/// First protocol level at which images record quotas.
-const COPIED_QUOTAS_SINCE: Level = Level::new(24);
-
 impl Namespace {
     /// The ordinary or copied quota that is set on this directory.
     pub(in crate::namespace) fn quota_policy(&self, ino: InodeId) -> Option<QuotaPolicy> {
-        self.store.directory(ino)?.quota_policy().filter(|_| self.level() >= COPIED_QUOTAS_SINCE)
+        self.store.directory(ino)?.quota_policy()
     }
 
     /// The copied quota that covers this inode.
@@ -93,23 +89,8 @@ impl Namespace {
             sharing.quota = (!is_nested).then(|| Box::new(OwnQuota { limits, counted, user }));
         });
         if is_nested {
-            self.on_quota_changed(ino);
-        }
-    }
-
-    /// Drops the cached images that record the directory's previous quota.
-    pub(in crate::namespace) fn on_quota_changed(&mut self, ino: InodeId) {
-        if self.level() >= COPIED_QUOTAS_SINCE {
+            // The cached images record the previous quota.
             self.store.invalidate_caches(ino);
-        }
-    }
-
-    /// Called after an upgrade from protocol level `previous`. If images did not record quotas at
-    /// that level, drops the cached images that contain a directory with a quota.
-    pub(in crate::namespace) fn drop_images_without_quotas(&mut self, previous: Level) {
-        if previous < COPIED_QUOTAS_SINCE {
-            let quotas: Vec<InodeId> = self.store.quotas().collect();
-            quotas.into_iter().for_each(|ino| self.on_quota_changed(ino));
         }
     }
 }

@@ -4,24 +4,12 @@
 //! invalidates its directory's image. The next image needs its own entries, but they can refer to
 //! the frozen files of an earlier image that is still in use.
 
-use dfs_proto::level::Level;
 use dfs_proto::types::InodeId;
 
 use crate::namespace::state::Namespace;
-use crate::namespace::tables::{Backref, Inode, NameBytes};
-
-/// First protocol level at which a frozen directory records its source directory.
-const REUSE_SINCE: Level = Level::new(24);
+use crate::namespace::tables::{Inode, NameBytes};
 
 impl Namespace {
-    /// The back pointer for a new image of `directory`. It lets the next freeze find that image.
-    pub(super) fn image_backref(&self, directory: InodeId) -> Backref {
-        match self.level() >= REUSE_SINCE {
-            true => Backref::frozen_from(directory, false),
-            false => Backref::default(),
-        }
-    }
-
     /// Replaces each unchanged file in `entries`, which are about to be added to `image`, with its
     /// frozen copy from the directory's newest finished image.
     #[inline(never)] // Keeps the stack frames of the recursive caller small.

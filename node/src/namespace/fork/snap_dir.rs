@@ -2,7 +2,6 @@
 //! demand, and is excluded from listings, forks and quotas.
 
 use dfs_proto::internal::XattrRequest;
-use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, Cookie, FileKind, InodeId, SNAPSHOTS, Timestamp};
@@ -17,11 +16,6 @@ use crate::namespace::tables::{Entry, Inode, Sharing};
 const WITH_SNAPSHOTS_MAX: usize = 64;
 const PATH_VISITS_MAX: usize = 1 << 14;
 const PATH_BYTES_MAX: usize = 4096;
-
-/// The protocol level that introduced four rules. Only snapshots can be moved into a `.snap`. A
-/// `.snap` remains after its last snapshot is removed. It inherits its parent's access ACL. An
-/// inode's attributes show whether the inode is in a snapshot.
-const SNAP_DIR_RULES_SINCE: Level = Level::new(24);
 
 impl Namespace {
     /// The directory's `.snap`, if it has one.
@@ -43,9 +37,6 @@ impl Namespace {
     /// until an explicit `rmdir`. If it vanished with its last snapshot, the next
     /// `mkdir -p .snap/NAME` would silently create ordinary directories.
     pub(in crate::namespace) fn keeps_snap_dir(&self, ino: InodeId) -> bool {
-        if self.level() < SNAP_DIR_RULES_SINCE {
-            return self.has_snapshots(ino);
-        }
         let snap_dir = self.snap_dir(ino).and_then(|ino| self.store.directory(ino)?.directory());
         snap_dir.is_some_and(|snap_dir| snap_dir.cookie > 0)
     }
@@ -54,7 +45,7 @@ impl Namespace {
     /// snapshot there, but stay writable through open files, delegations and hard links.
     pub(in crate::namespace) fn may_enter_snap_dir(&self, inode: &Inode) -> bool {
         let Some(directory) = inode.directory() else { return false };
-        self.level() < SNAP_DIR_RULES_SINCE || self.is_snap_dir(directory.parent)
+        self.is_snap_dir(directory.parent)
     }
 
     /// Sets `IN_SNAPSHOT` in the attributes if the inode belongs to a snapshot. `fork_parent` is
@@ -69,7 +60,7 @@ impl Namespace {
             Some(parent) => self.is_snapshot(self.enclosing_fork(parent)),
             None => attributes.kind == FileKind::Directory && self.is_snap_dir(attributes.parent),
         };
-        if is_in_snapshot && self.level() >= SNAP_DIR_RULES_SINCE {
+        if is_in_snapshot {
             attributes.xattrs = attributes.xattrs.with(XattrFlags::IN_SNAPSHOT);
         }
         attributes
@@ -115,7 +106,7 @@ impl Namespace {
                 (new, true)
             }
         };
-        // Copy the ACL to an existing `.snap` too, since it may predate `SNAP_DIR_RULES_SINCE`.
+        // Copy the ACL to an existing `.snap` too, since an old release may have created it.
         if self.store.xattr(snap_ino, ACCESS_ACL).is_none() {
             self.copy_access_acl(ino, snap_ino, now);
         }
@@ -136,12 +127,7 @@ impl Namespace {
     /// Propagates a change of a directory's owner, mode or ACL to its `.snap`, so that the owner
     /// controls the snapshots, and the directory's readers can reach them.
     pub(in crate::namespace) fn sync_snap_dir(&mut self, op: &Op, now: Timestamp) {
-        let changed = match op {
-            _ if self.level() >= SNAP_DIR_RULES_SINCE => op.updates_snap_dir_of(),
-            Op::SetAttributes { ino, .. } => Some(*ino),
-            _ => None,
-        };
-        let Some(directory) = changed else { return };
+        let Some(directory) = op.updates_snap_dir_of() else { return };
         let Some(snapshots) = self.snap_dir(directory) else { return };
         let Some(&Inode { uid, gid, mode, .. }) = self.store.directory(directory) else { return };
         let new = (uid, gid, snap_dir_mode(mode));
@@ -158,9 +144,6 @@ impl Namespace {
     /// space for the ACL, `.snap` has none until the next snapshot. Until then, the parent's ACL
     /// still restricts who can reach `.snap`.
     fn copy_access_acl(&mut self, directory: InodeId, snapshots: InodeId, now: Timestamp) {
-        if self.level() < SNAP_DIR_RULES_SINCE {
-            return;
-        }
         let name = &XattrName::new(ACCESS_ACL).expect("a valid name");
         let _ = self.change_xattr(snapshots, XattrRequest::new(name, None), None, now);
         let Some(value) = &self.store.xattr(directory, ACCESS_ACL).map(<[u8]>::to_vec) else {

@@ -13,7 +13,6 @@
 
 use std::borrow::Cow;
 
-use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::internal::library::{Publish, StageFile};
@@ -21,14 +20,13 @@ use dfs_proto::wire::namespace::{AllocateMode, Op, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 
 use crate::namespace::headroom::Purpose;
-use crate::namespace::state::{HEADROOM_SINCE, Namespace};
-use crate::namespace::tables::{ALL_PACKED_SINCE, Entry, Inode, is_frozen};
+use crate::namespace::state::Namespace;
+use crate::namespace::tables::{Entry, Inode, is_frozen};
 
 /// Maximum number of directory entries unshared per log entry.
 const UNSHARED_MAX: usize = 512;
-/// A lower bound on the memory that unsharing one entry takes, before and from `ALL_PACKED_SINCE`.
-const ENTRY_BYTES_MIN: u64 = 344;
-const PACKED_ENTRY_BYTES_MIN: u64 = 192;
+/// A lower bound on the memory that unsharing one entry takes.
+const ENTRY_BYTES_MIN: u64 = 192;
 /// Free memory is checked again after metadata has grown by this much.
 const CHECK_INTERVAL_BYTES: u64 = 16 << 10;
 
@@ -44,7 +42,6 @@ impl Namespace {
         let purpose = match op {
             Op::Unlink { .. } | Op::Rmdir { .. } | Op::RemoveTree(_) => Purpose::Deletion,
             Op::SetAttributes { set, .. } if set.size == Some(0) => Purpose::Deletion,
-            _ if self.level() < REWRITES_SINCE => Purpose::Change,
             // Cleaners also shorten files, and move them aside before removing them.
             Op::SetAttributes { set, .. } if set.size.is_some() => Purpose::Deletion,
             Op::Allocate { mode: AllocateMode::Punch, .. } | Op::Rename { .. } => Purpose::Deletion,
@@ -161,7 +158,7 @@ impl Namespace {
         purpose: Purpose,
         budget: &mut usize,
     ) -> Result<(), Status> {
-        let is_exempt = |ino| self.level() >= HEADROOM_SINCE && !self.is_from_base(fork, ino);
+        let is_exempt = |ino| !self.is_from_base(fork, ino);
         if !self.is_partly_unshared(fork) || child.is_some_and(is_exempt) {
             return Ok(());
         }
@@ -240,14 +237,12 @@ impl Namespace {
                 return Err(Status::Unfinished);
             }
             let bytes = self.usage().namespace_bytes;
-            if bytes >= next_check || self.level() < HEADROOM_SINCE {
+            if bytes >= next_check {
                 // Require space for all remaining entries, because a partial copy would only waste
                 // memory.
                 let sharing = self.store.directory(fork).and_then(Inode::sharing);
                 let remaining = sharing.map_or(0, |sharing| sharing.shared_entries);
-                let is_packed = self.level() >= ALL_PACKED_SINCE;
-                let each = if is_packed { PACKED_ENTRY_BYTES_MIN } else { ENTRY_BYTES_MIN };
-                self.check_headroom(purpose, remaining * each)?;
+                self.check_headroom(purpose, remaining * ENTRY_BYTES_MIN)?;
                 next_check = bytes + CHECK_INTERVAL_BYTES;
             }
             let ino = InodeId(fork.0 + cookie.0);

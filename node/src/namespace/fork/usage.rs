@@ -4,7 +4,6 @@
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::namespace::SnapshotSize;
@@ -13,8 +12,6 @@ use dfs_proto::wire::snapshots::{Compared, Comparison, SNAPSHOT_BATCH_MAX};
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Content, Inode, Slot, SlotExtent};
 
-/// First protocol level at which an image (a frozen subtree) records how much metadata it added.
-const COST_RECORDED_SINCE: Level = Level::new(24);
 /// The work budget of one query. One unit is the cost of skipping an unchanged directory entry.
 const WORK_MAX: usize = 1 << 15;
 /// The units of work charged for looking up a pair of inodes.
@@ -33,9 +30,7 @@ impl Namespace {
         let before = self.usage().namespace_bytes;
         let outcome = self.freeze(source);
         let added = self.usage().namespace_bytes.saturating_sub(before);
-        if self.level() >= COST_RECORDED_SINCE
-            && let Some(image) = self.store.image(source)
-        {
+        if let Some(image) = self.store.image(source) {
             self.store.change_inode(image, |inode| {
                 if let Some(frozen) = inode.frozen_mut() {
                     frozen.extra.get_or_insert_default().added_bytes += added;

@@ -14,8 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
-use dfs_proto::level::Level;
+use dfs_proto::internal::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, NodeId, SessionId, UploadId};
@@ -26,9 +25,6 @@ use super::holders::count_replicas;
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{ChunkRecord, References};
-
-/// First protocol level at which a chunk regains its saving once no preallocated slot refers to it.
-const SAVING_RETURNS_SINCE: Level = Level::new(26);
 
 /// The chunk claims of one operation, by hash.
 pub(super) type Claims<'a> = BTreeMap<ChunkHash, &'a ChunkClaim>;
@@ -200,10 +196,7 @@ impl Namespace {
         for (hash, &change) in references {
             match (self.store.chunk(hash), claims.get(hash)) {
                 (None, Some(claim)) if change > 0 => {
-                    let holders = match self.level() >= LOCALITY_SINCE {
-                        true => split_receipts(&claim.receipts).0,
-                        false => &claim.receipts[..],
-                    };
+                    let (holders, _) = split_receipts(&claim.receipts);
                     let record = ChunkRecord::memory_bytes_with(holders.len());
                     added += charge(chunk_charge(claim.length.into()), replicas) + record;
                     record_growth += record as i64;
@@ -296,7 +289,7 @@ impl Namespace {
                 }
                 (record.references, record.replicas) = (count as u64, replicas);
                 record.set_holders(holders);
-                if old.is_none() && map.level >= LOCALITY_SINCE {
+                if old.is_none() {
                     record.set_local_holder(claim.and_then(|it| split_receipts(&it.receipts).1));
                 }
                 self.store.put_chunk(hash, Some(record));
@@ -336,8 +329,7 @@ impl Namespace {
     /// Whether a chunk is still charged in full for preallocated slots that no longer refer to it.
     /// Its compressed size is unknown by then, so the saving returns when the holders report it.
     pub(super) fn is_overcharged(&self, hash: &ChunkHash) -> bool {
-        self.level() >= SAVING_RETURNS_SINCE
-            && self.store.chunk(hash).is_some_and(ChunkRecord::is_charged_in_full)
+        self.store.chunk(hash).is_some_and(ChunkRecord::is_charged_in_full)
             && !self.store.is_preallocated(hash)
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::cluster::map::{DATA_NODES_SINCE, Member, MemberState, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::cluster::placement;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
@@ -69,14 +69,12 @@ impl Namespace {
         self.header.lineage.push_back(self.header.map.cluster);
         self.header.applied += 1;
         self.header.shutdown = None;
-        let survivor = survivor.with_default_zone(self.level());
+        let survivor = survivor.with_default_zone();
         let map = &mut self.header.map;
         (map.cluster, map.epoch, map.voters, map.members) =
             (cluster, epoch, vec![survivor.id], vec![survivor]);
         map.awaited.clear();
-        if map.level >= DATA_NODES_SINCE {
-            map.metadata_nodes = map.voters.clone();
-        }
+        map.metadata_nodes = map.voters.clone();
         self.update_capacity();
         // The pending effects were meant for a leader of the old cluster.
         self.effects.clear();
@@ -99,9 +97,7 @@ impl Namespace {
         self.header.applied = index;
         voters.sort_unstable();
         voters.dedup();
-        let has_data_nodes = self.level() >= DATA_NODES_SINCE;
-        let metadata_nodes =
-            metadata_nodes.into_iter().filter(|_| has_data_nodes).collect::<Vec<_>>();
+        let metadata_nodes = Vec::from_iter(metadata_nodes);
         if voters != self.header.map.voters || metadata_nodes != self.header.map.metadata_nodes {
             self.header.map.voters = voters;
             self.header.map.metadata_nodes = metadata_nodes;
@@ -121,18 +117,7 @@ impl Namespace {
         if raise.epoch != self.header.map.epoch || raise.level <= self.level() {
             return Err(Status::Conflict);
         }
-        if self.level() < DATA_NODES_SINCE && raise.level >= DATA_NODES_SINCE {
-            // Below protocol level `DATA_NODES_SINCE`, every member is a metadata node, so list
-            // them all in `map.metadata_nodes`. The next Raft configuration change narrows the list.
-            let members = self.header.map.members.iter();
-            self.header.map.metadata_nodes = members.map(|member| member.id).collect();
-        }
-        let previous = self.level();
         self.header.map.level = raise.level;
-        self.drop_images_without_quotas(previous);
-        for member in &mut self.header.map.members {
-            *member = member.clone().with_default_zone(raise.level);
-        }
         self.advance_epoch();
         self.grow_placement_groups();
         Ok(OpReply::Done)
@@ -173,7 +158,7 @@ impl Namespace {
             || self.header.died_while_leaving.contains(&member.id);
         let member = &Member {
             state: if is_draining { MemberState::Leaving } else { member.state },
-            ..member.clone().with_default_zone(self.level())
+            ..member.clone().with_default_zone()
         };
         if old == Some(member) {
             return Ok(OpReply::Done);
@@ -248,7 +233,7 @@ impl Namespace {
 
     /// Retires a dead member. Errors: `Conflict` if it has rejoined.
     pub(in crate::namespace) fn retire(&mut self, node: NodeId) -> Result<OpReply, Status> {
-        if self.level() < RETIREMENT_SINCE || self.map().is_live(node) {
+        if self.map().is_live(node) {
             return Err(Status::Conflict);
         }
         if self.map().member(node).is_some() && !self.is_retired(node) {

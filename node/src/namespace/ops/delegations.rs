@@ -4,10 +4,8 @@
 //! space twice.
 
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::namespace::{OpReply, WritebackCommit};
 
 use crate::namespace::state::Namespace;
@@ -178,13 +176,9 @@ impl Namespace {
 
     /// Whether the inode may be delegated to the session. A directory whose `.snap` has held
     /// snapshots never is: listings omit `.snap`, so the holder could mistake the directory for
-    /// empty and remove it. The leader keeps directories with a default ACL from older clients.
+    /// empty and remove it.
     fn can_delegate(&self, session: SessionId, ino: InodeId) -> bool {
-        let is_suitable = |inode: &Inode| {
-            let inherits = inode.is_directory() && inode.xattrs.has(XattrFlags::DEFAULT_ACL);
-            (!inherits || self.level() >= JOURNALED_XATTRS_SINCE) && !inode.is_snap_dir()
-        };
-        self.store.inode(ino).as_deref().is_some_and(is_suitable)
+        self.store.inode(ino).is_some_and(|inode| !inode.is_snap_dir())
             && !self.keeps_snap_dir(ino)
             && !self.is_locked_by_other(session, ino)
             && self.quota_allows_delegation(session, ino)

@@ -12,6 +12,7 @@ use dfs_proto::wire::names::{LINKS_MAX, check_removed, renamed_cookie};
 use dfs_proto::wire::namespace::{NewKind, OpReply, RenameMode};
 use dfs_proto::wire::quota::QuotaUsage;
 
+use super::quota_charges::metadata_blocks;
 use crate::namespace::command::Effect;
 use crate::namespace::state::{DirName, Namespace};
 use crate::namespace::tables::{Entry, Inode};
@@ -157,7 +158,7 @@ impl Namespace {
         if growth > new.reserved {
             self.check_space(growth)?;
         }
-        let blocks = self.metadata_blocks(new.kind.target().len() + inherited.record_bytes());
+        let blocks = metadata_blocks(new.kind.target().len() + inherited.record_bytes());
         // A client chooses the inode number only for a journaled create. The application has
         // already seen that create succeed, so a quota must not reject it.
         if new.ino.is_none() {

@@ -6,11 +6,10 @@
 //! replica surplus only if enough other holders are recorded, and removes the replica's holder from
 //! the list in the same step, so no later decision can rely on that replica.
 
-use dfs_proto::cluster::map::{ClusterMap, DATA_NODES_SINCE, MemberState};
+use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::internal::{displaced_target, order_with_local};
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
 use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
@@ -19,10 +18,6 @@ use dfs_proto::wire::message::Verdict;
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::ChunkRecord;
-
-/// First protocol level at which any node, and not only a placement target, may give a chunk its
-/// second zone.
-pub(crate) const ANY_SECOND_ZONE_SINCE: Level = Level::new(25);
 
 /// The view of a chunk record that repair uses.
 #[derive(Clone, Copy, Debug)]
@@ -76,9 +71,7 @@ impl PlacedChunk<'_> {
             let displaced = local.and_then(|local| displaced_target(map, targets, local, kept));
             targets.contains(&node) && displaced != Some(node)
         };
-        count_replicas(map, self.holders) < needed
-            || is_target()
-            || map.level >= ANY_SECOND_ZONE_SINCE && self.gains_zone_on(map, node)
+        count_replicas(map, self.holders) < needed || is_target() || self.gains_zone_on(map, node)
     }
 }
 
@@ -276,7 +269,7 @@ impl Namespace {
         let mut verdicts = self.verdicts(node, items);
         let map = &self.header.map;
         let takes_chunks = map.member(node).is_some_and(|member| member.takes_chunks());
-        if map.level >= DATA_NODES_SINCE && takes_chunks {
+        if takes_chunks {
             for ((hash, _), verdict) in items.iter().zip(&mut verdicts) {
                 if *verdict == Verdict::Pending
                     && self.is_replica_wanted(node, hash)

@@ -4,12 +4,11 @@
 //! from the same counter. This keeps numbers small: old 32-bit applications fail on inode numbers
 //! above 32 bits, and some languages above 53 bits.
 //!
-//! At early protocol levels, a session gets a *range* instead: all numbers with the same upper 32
-//! bits. It gives up the range when it first requests a block.
+//! A session that asks for no numbers gets a *range* instead: all numbers with the same upper 32
+//! bits. The first releases knew only those. It gives up the range when it first requests a block.
 
 use std::collections::BTreeMap;
 
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::namespace::InodeBlock;
@@ -17,10 +16,6 @@ use dfs_proto::wire::namespace::InodeBlock;
 use crate::namespace::state::{Header, Namespace};
 use crate::namespace::tables::{Session, frozen_inode, is_frozen};
 
-/// First protocol level at which sessions take blocks.
-const BLOCKS_SINCE: Level = Level::new(14);
-/// First protocol level at which a session may switch from its range to blocks.
-const RANGE_TO_BLOCKS_SINCE: Level = Level::new(16);
 /// Maximum size of a block.
 const BLOCK_MAX: u32 = 1 << 16;
 /// Maximum number of blocks per session. A session may need several: it requests the next block
@@ -82,15 +77,9 @@ impl SessionInodeNumbers {
 }
 
 impl Namespace {
-    /// The initial `last_inode` of a new session: the base of its range, or 0 if it will use
-    /// blocks.
-    pub(super) fn initial_last_inode(&mut self) -> Result<InodeId, Status> {
-        if self.level() >= BLOCKS_SINCE { Ok(InodeId(0)) } else { self.header.begin_range() }
-    }
-
-    /// Grants a block of up to `wanted` numbers. If `wanted` is 0, as from a client that does not
-    /// support blocks, a session without any numbers gets a range instead. Returns the session's
-    /// `last_inode`, and the block, which is empty if none was granted.
+    /// Grants a block of up to `wanted` numbers. If `wanted` is 0, a session without any numbers
+    /// gets a range instead. Returns the session's `last_inode`, and the block, which is empty if
+    /// none was granted.
     pub(super) fn grant_inode_numbers(
         &mut self,
         id: SessionId,
@@ -108,7 +97,7 @@ impl Namespace {
             self.change_session(id, |session| session.last_inode = range);
             return (range, InodeBlock::default());
         }
-        if wanted == 0 || has_range && self.level() < RANGE_TO_BLOCKS_SINCE {
+        if wanted == 0 {
             return (last, InodeBlock::default());
         }
         if has_range {

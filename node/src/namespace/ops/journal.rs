@@ -13,8 +13,7 @@ use dfs_proto::types::{InodeId, Name, SessionId, Timestamp};
 use dfs_proto::wire::batch::{
     Batch, Change, Coalesced, JournalEntry, NewContent, NewName, StoredName,
 };
-use dfs_proto::wire::internal::journal::{JOURNALED_GROWTH_SINCE, XattrChange};
-use dfs_proto::wire::names::JOURNALED_LINKS_SINCE;
+use dfs_proto::wire::internal::journal::XattrChange;
 use dfs_proto::wire::namespace::{
     ChunkClaim, OpReply, Patch, RenameMode, SetAttributes, SetTime, Source, WriteAt,
     WritebackCommit,
@@ -306,11 +305,7 @@ impl Namespace {
     }
 
     fn may_journal_size(&self, ino: InodeId, size: u64) -> bool {
-        let grows = || self.attributes(ino).is_ok_and(|file| size > file.size);
-        match size {
-            0 => self.level() >= JOURNALED_LINKS_SINCE,
-            _ => self.level() >= JOURNALED_GROWTH_SINCE && grows(),
-        }
+        size == 0 || self.attributes(ino).is_ok_and(|file| size > file.size)
     }
 
     /// Errors: `Busy`, on which the client keeps the entry and all later ones in its journal.
@@ -350,8 +345,7 @@ impl Namespace {
         self.require_not_revoked(session, ino)?;
         let is_hard_linked =
             self.store.inode(ino).is_some_and(|inode| !inode.is_directory() && inode.links != 1);
-        let is_delegated =
-            self.level() >= JOURNALED_LINKS_SINCE && self.store.writer(ino) == Some(session);
+        let is_delegated = self.store.writer(ino) == Some(session);
         if is_hard_linked && !is_delegated { Err(Status::Conflict) } else { Ok(()) }
     }
 }

@@ -7,10 +7,10 @@
 //! is never reported as a conflict: the request is retried once the leader has recalled it.
 
 use dfs_proto::limits;
+use dfs_proto::posix::locks::DELEGATED_LOCKS_MAX;
 use dfs_proto::posix::locks::{Lock, LockKind, LockMode, LockOwner, LockRange, LockTable};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::{DELEGATED_LOCKS_MAX, LOCK_DELEGATION_KEY, LOCK_DELEGATIONS_SINCE};
 use dfs_proto::wire::namespace::{LockOutcome, OpReply, QueryReply, SetLock};
 
 use crate::namespace::command::Effect;
@@ -130,16 +130,12 @@ impl Namespace {
         true
     }
 
-    pub(crate) fn is_lock_delegation(&self, owner: LockOwner) -> bool {
-        owner.key == LOCK_DELEGATION_KEY && self.level() >= LOCK_DELEGATIONS_SINCE
-    }
-
     /// The owners of the lock delegations that existing sessions have on the inode.
     pub(crate) fn lock_delegations(&self, ino: InodeId) -> impl Iterator<Item = LockOwner> {
         let locks = self.store.locks(ino).into_iter().flat_map(LockTable::iter);
-        locks.map(|lock| lock.owner).filter(|owner| {
-            self.is_lock_delegation(*owner) && self.store.session(owner.session).is_some()
-        })
+        locks
+            .map(|lock| lock.owner)
+            .filter(|owner| owner.is_delegation() && self.store.session(owner.session).is_some())
     }
 
     /// Whether one more lock delegation leaves ample room for applications' locks and files.
@@ -189,7 +185,7 @@ impl Namespace {
         let found = match mode {
             Some(mode) => self
                 .lock_blockers(ino, owner, range, mode)
-                .filter(|lock| !self.is_lock_delegation(lock.owner))
+                .filter(|lock| !lock.owner.is_delegation())
                 .min_by_key(|lock| lock.range.first),
             None => self.store.locks(ino).and_then(|table| {
                 table.of_owner(owner).iter().find(|lock| lock.range.overlaps(&range))

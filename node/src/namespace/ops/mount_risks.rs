@@ -3,11 +3,10 @@
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountOrigin, Risk, RiskReport};
+use dfs_proto::wire::internal::mount_risks::{MountOrigin, Risk, RiskReport};
 use dfs_proto::wire::namespace::OpReply;
 
 use super::session::Ending;
-use crate::namespace::command::Command;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::MountRisks;
 
@@ -22,15 +21,6 @@ impl Namespace {
             || self.store_claims().any(|(_, claimant)| claimant == session)
     }
 
-    /// The command with which the leader ends a session, even if its client renews it.
-    pub(crate) fn abort_command(&self, session: SessionId) -> Command {
-        if self.level() >= MOUNT_RISKS_SINCE {
-            Command::AbortSession(session)
-        } else {
-            Command::EndSession { session }
-        }
-    }
-
     pub(in crate::namespace) fn describe_mount(
         &mut self,
         session: SessionId,
@@ -43,7 +33,7 @@ impl Namespace {
             return Err(Status::InvalidArgument);
         }
 
-        self.change_mount_risks(|risks| risks.describe(session, origin, report));
+        self.header.mount_risks.describe(session, origin, report);
         Ok(OpReply::Done)
     }
 
@@ -55,12 +45,6 @@ impl Namespace {
             Ending::ByLeader => risk != Risk::None || self.may_buffer_any(session),
         };
 
-        self.change_mount_risks(|risks| risks.on_ended(session, may_have_lost));
-    }
-
-    pub(super) fn change_mount_risks(&mut self, change: impl FnOnce(&mut MountRisks)) {
-        if self.level() >= MOUNT_RISKS_SINCE {
-            change(&mut self.header.mount_risks);
-        }
+        self.header.mount_risks.on_ended(session, may_have_lost);
     }
 }

@@ -1,5 +1,14 @@
-//! What is certain about a directory while its holder may have buffered changes. See
-//! [`dfs_proto::wire::internal::open_paths`].
+//! Records which write delegations keep paths through their directory open.
+//!
+//! What the holder of an acquired directory never buffers, so that paths through the directory keep
+//! working if the holder vanishes:
+//!
+//! - a change of its owner, mode or extended attributes, which `ls -l` reads for `..`;
+//! - its rename;
+//! - the removal or rename of a subdirectory, without that subdirectory's own write delegation.
+//!
+//! A directory that the holder has just created is exempt, because no other session has a path
+//! through it.
 
 use dfs_proto::types::{Cookie, InodeId, SessionId};
 use dfs_proto::wire::namespace::Op;

@@ -6,11 +6,13 @@
 //!   Counting only unshared data would let a later overwrite or `rm` exceed the quota.
 //! - Unlinked files count while they are open.
 //!
+//! Snapshots and attributes from before protocol level 24 are not charged, the latter until one of
+//! the inode's attributes changes.
+//!
 //! A removed subtree or snapshot stops counting at once, although an open descriptor can *pin* it
 //! (keep it from being freed). The leader limits pinned subtrees separately; see
 //! [`Namespace::check_pinned_trees`] and `node/leader/uncounted/removed_trees.rs`.
 
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -20,11 +22,14 @@ use dfs_proto::wire::quota::QuotaUsage;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Backref, Body, DIRECTORIES_MAX, Inode, XATTR_RECORD_BYTES};
 
-/// First protocol level with these charges. Earlier snapshots are never charged. An inode's earlier
-/// extended attributes are not charged until one of them changes.
-pub(super) const CHARGES_SINCE: Level = Level::new(24);
 /// Maximum number of orphans that are searched for a quota's removed subtrees.
 const ORPHANS_SEARCHED_MAX: usize = 1 << 14;
+
+/// Converts [`Namespace::metadata_bytes`] to blocks. Rounds down, so that a security label, a short
+/// ACL or a typical symlink is free.
+pub(super) fn metadata_blocks(bytes: usize) -> u16 {
+    u16::try_from(bytes / 512).unwrap_or(u16::MAX)
+}
 
 /// Extended attributes and symlink targets.
 impl Namespace {
@@ -38,18 +43,9 @@ impl Namespace {
         target + sums.content + sums.count * XATTR_RECORD_BYTES
     }
 
-    /// Converts [`Self::metadata_bytes`] to blocks. Rounds down, so that a security label, a short
-    /// ACL or a typical symlink is free.
-    pub(super) fn metadata_blocks(&self, bytes: usize) -> u16 {
-        if self.level() < CHARGES_SINCE {
-            return 0;
-        }
-        u16::try_from(bytes / 512).unwrap_or(u16::MAX)
-    }
-
     /// Checks that [`Self::metadata_bytes`] may change to `bytes`.
     pub(super) fn check_metadata_quota(&self, ino: InodeId, bytes: usize) -> Result<(), Status> {
-        let blocks = self.metadata_blocks(bytes);
+        let blocks = metadata_blocks(bytes);
         let beyond = |ino| {
             blocks.saturating_sub(self.store.inode(ino).map_or(0, |inode| inode.metadata_blocks))
         };
@@ -67,7 +63,7 @@ impl Namespace {
 impl Namespace {
     /// If this is a `.snap` directory, the nearest quota above it.
     fn quota_around_snap_dir(&self, ino: InodeId) -> Option<InodeId> {
-        if !self.store.has_quotas() || self.level() < CHARGES_SINCE || !self.is_snap_dir(ino) {
+        if !self.store.has_quotas() || !self.is_snap_dir(ino) {
             return None;
         }
         // The `.snap` may be inside a snapshot, so start from the outermost one.
@@ -104,9 +100,7 @@ impl Namespace {
 impl Namespace {
     /// Whether this file was unlinked under a quota and does not count against it now.
     pub(crate) fn is_uncharged_orphan(&self, ino: InodeId) -> bool {
-        matches!(self.store.orphan_quota(ino), Some((_, false)))
-            && self.level() >= CHARGES_SINCE
-            && !self.is_directory(ino)
+        matches!(self.store.orphan_quota(ino), Some((_, false))) && !self.is_directory(ino)
     }
 
     /// The unlinked files that count against the quota.

@@ -11,14 +11,12 @@
 //! The leader reclaims credit before it reports `EDQUOT`, and when the headroom runs out
 //! (`Effect::Crowded`), for example after a limit was lowered.
 //!
-//! Sessions of older releases request no credit. They get a fixed, large headroom instead.
+//! A session that has requested no credit gets a fixed, large headroom instead.
 
 use dfs_proto::limits;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::namespace::OpReply;
-use dfs_proto::wire::quota::{
-    AdjustCredit, CREDIT_SINCE, QuotaUsage, SESSION_CREDITS_MAX, SEVERAL_QUOTAS,
-};
+use dfs_proto::wire::quota::{AdjustCredit, QuotaUsage, SESSION_CREDITS_MAX, SEVERAL_QUOTAS};
 
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;
@@ -39,7 +37,7 @@ impl Namespace {
     /// The quota whose credit a session needs to buffer changes to the inode. Returns
     /// `SEVERAL_QUOTAS` for a file that is hard-linked under more than one.
     pub(in crate::namespace) fn reported_quota(&self, ino: InodeId) -> Option<InodeId> {
-        if !self.store.has_quotas() || self.level() < CREDIT_SINCE {
+        if !self.store.has_quotas() {
             return None;
         }
         if self.is_directory(ino) {

@@ -17,18 +17,14 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{Fork, OpReply, RenameMode, Space, Totals};
 use dfs_proto::wire::quota::{Quota, QuotaLimits, QuotaUsage, SetQuota};
 
-use super::quota_charges::CHARGES_SINCE;
 use crate::namespace::state::{DirName, Namespace};
 use crate::namespace::tables::{Backref, DIRECTORIES_MAX, Frozen, Inode, OwnQuota};
 
-/// First protocol level at which an unlinked file remembers its quota.
-const REMOVED_FILES_COUNT_SINCE: Level = Level::new(19);
 /// A quota with only a byte limit also has an implied entry limit, because empty files could
 /// otherwise fill the cluster. It allows one entry per 512 bytes (about the memory that an entry
 /// takes), but never fewer entries than this.
@@ -38,20 +34,10 @@ const MIN_GROWTH: QuotaUsage = QuotaUsage { names: 1, blocks: 1 };
 
 /// Enforcement.
 impl Namespace {
-    /// The quota set on this directory, with its current usage.
-    fn own_quota(&self, quota: InodeId) -> Option<OwnQuota> {
-        let mut quota_state = self.store.own_quota(quota)?;
-        if self.level() < CHARGES_SINCE {
-            // At these protocol levels, unlinked files count only toward the byte limit.
-            quota_state.counted.names -= self.store.hidden_usage(quota).names;
-        }
-        Some(quota_state)
-    }
-
     /// What is left of the quota after setting `headroom` aside. A field without a limit is
     /// `u64::MAX`.
     pub(super) fn quota_left(&self, quota: InodeId, headroom: QuotaUsage) -> QuotaUsage {
-        let OwnQuota { limits, counted, .. } = self.own_quota(quota).unwrap_or_default();
+        let OwnQuota { limits, counted, .. } = self.store.own_quota(quota).unwrap_or_default();
         self.left_within(limits, counted.saturating_add(headroom))
     }
 
@@ -62,8 +48,7 @@ impl Namespace {
 
     fn left_within(&self, limits: QuotaLimits, used: QuotaUsage) -> QuotaUsage {
         let blocks_max = limits.bytes.map(|bytes| bytes / 512);
-        let implied = blocks_max.filter(|_| self.level() >= CHARGES_SINCE);
-        let names_max = limits.files.or(implied.map(|names| names.max(IMPLIED_NAMES_MIN)));
+        let names_max = limits.files.or(blocks_max.map(|names| names.max(IMPLIED_NAMES_MIN)));
         let left = |max: Option<u64>, used| max.map_or(u64::MAX, |max| max.saturating_sub(used));
         QuotaUsage { names: left(names_max, used.names), blocks: left(blocks_max, used.blocks) }
     }
@@ -154,10 +139,7 @@ impl Namespace {
         fork: &Fork,
     ) -> Result<(), Status> {
         let directory = self.snapshot_quota(fork).unwrap_or(fork.parent);
-        match self.check_quota(directory, self.usage_of_link(frozen)) {
-            Err(_) if self.level() < CHARGES_SINCE => Err(Status::QuotaExceeded),
-            checked => checked,
-        }
+        self.check_quota(directory, self.usage_of_link(frozen))
     }
 
     /// Whether quotas allow a write delegation on the inode. The quota must have headroom for each
@@ -233,7 +215,7 @@ impl Namespace {
     pub(in crate::namespace) fn quota(&self, ino: InodeId) -> Result<Option<Quota>, Status> {
         self.live_directory(ino)?;
         let quota = self.store.quota_of(ino).and_then(|directory| {
-            let quota_state = self.own_quota(directory)?;
+            let quota_state = self.store.own_quota(directory)?;
             Some(Quota { directory, limits: quota_state.limits, counted: quota_state.counted })
         });
         Ok(quota.or_else(|| self.copied_quota_of(ino)))
@@ -274,7 +256,8 @@ impl Namespace {
         let quota_state = limits.map(|limits| Box::new(OwnQuota { limits, counted, user }));
         self.store.change_sharing(ino, |sharing| sharing.quota = quota_state);
         self.store.mark_quota_grown(ino);
-        self.on_quota_changed(ino);
+        // The cached images record the previous quota.
+        self.store.invalidate_caches(ino);
         self.store.change_inode(ino, |inode| {
             inode.version += 1;
             inode.ctime = now.into();
@@ -370,12 +353,8 @@ impl Namespace {
 
     /// Records the quota in an inode that just lost its last link, in case it is still in use.
     pub(super) fn record_orphan_quota(&mut self, directory: InodeId, ino: InodeId) {
-        let is_removed = |inode: &Inode| {
-            inode.links == 0 && (inode.file().is_some() || self.level() >= CHARGES_SINCE)
-        };
         if let Some(quota) = self.store.quota_of(directory)
-            && self.level() >= REMOVED_FILES_COUNT_SINCE
-            && self.store.inode(ino).as_deref().is_some_and(is_removed)
+            && self.store.inode(ino).is_some_and(|inode| inode.links == 0)
         {
             self.store.change_inode(ino, |inode| inode.backref = Backref::removed_in(quota, false));
             self.store.update_delegation_quota(ino);

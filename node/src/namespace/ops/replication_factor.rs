@@ -7,19 +7,14 @@
 //! then write synchronously.
 
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, REPLICAS_SINCE, Replicas};
-use dfs_proto::posix::xattr::{XattrCondition, XattrName};
+use dfs_proto::cluster::replicas::Replicas;
+use dfs_proto::posix::xattr::XattrCondition;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
 
 use crate::namespace::state::Namespace;
 
 impl Namespace {
-    /// Whether this attribute holds the replication factor.
-    pub(super) fn is_replicas_attribute(&self, name: &XattrName) -> bool {
-        name.as_bytes() == REPLICAS_ATTRIBUTE && self.level() >= REPLICAS_SINCE
-    }
-
     /// The replication factor of this file, or of new files in this directory.
     pub fn replicas_of(&self, ino: InodeId) -> Replicas {
         // Skip the inode lookup as long as no directory has set a factor.

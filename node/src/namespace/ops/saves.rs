@@ -4,9 +4,7 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, Name, ROOT, Replicas, SessionId, Timestamp};
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::internal::saves::{
-    COPIES_SINCE, HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState,
-};
+use dfs_proto::wire::internal::saves::{HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RemoveTree};
 
 use crate::namespace::state::Namespace;
@@ -103,7 +101,6 @@ impl Namespace {
         now: Timestamp,
     ) {
         if let (Op::Fork(fork), OpReply::Entry { attributes, .. }) = (op, reply)
-            && self.level() >= COPIES_SINCE
             && self.is_part_of_saving(op)
             && self.session(session).is_some_and(|record| !record.is_caching)
         {
@@ -112,7 +109,7 @@ impl Namespace {
             self.header.save_snapshots = kept.chain([(session, attributes.ino)]).collect();
             let removal =
                 RemoveTree { parent: fork.parent, name: fork.name.clone(), required_owner: None };
-            // Otherwise this may be a user's snapshot. An older `dfs save` unlinks its own.
+            // Otherwise this may be a user's snapshot.
             if self.pin_file(session).is_some() {
                 // If this fails, the client's own removal reports why.
                 let _ = self.remove_tree(&removal, now);
@@ -125,10 +122,7 @@ impl Namespace {
     /// Whether `dfs save` sends such operations: they manage its temporary snapshot or its pins, or
     /// record the history.
     pub(crate) fn is_part_of_saving(&self, op: &Op) -> bool {
-        // Earlier releases saved no snapshots.
-        let is_temporary = |name: &Name| {
-            self.level() < COPIES_SINCE || name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes())
-        };
+        let is_temporary = |name: &Name| name.as_bytes().starts_with(SNAPSHOT_PREFIX.as_bytes());
         match op {
             Op::OpenSnapshots(_) | Op::Measure(_) | Op::BeginSave => true,
             Op::Write { ino, .. } | Op::SetAttributes { ino, .. } => {

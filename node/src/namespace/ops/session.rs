@@ -45,7 +45,7 @@ impl Namespace {
                 return Err(Status::Busy);
             }
             None => {
-                let last_inode = self.initial_last_inode().map_err(|_| Status::Busy)?;
+                let last_inode = InodeId(0);
                 Session {
                     state: SessionState::Open,
                     answered_below: 1,

@@ -4,12 +4,12 @@
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::internal::library::{Publish, StageFile, staged_tree_name};
-use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::names::{check_removed, renamed_cookie};
 use dfs_proto::wire::namespace::{NewKind, OpReply};
 use dfs_proto::wire::quota::QuotaUsage;
 
 use super::directory::{DirectoryChange, NAME_CHARGE, NewInode};
+use super::quota_charges::metadata_blocks;
 use crate::namespace::state::{DirName, Namespace};
 use crate::namespace::tables::{Entry, Inode};
 
@@ -60,7 +60,7 @@ impl Namespace {
         // This includes the entry, so that publishing cannot fail for lack of space.
         let name_bytes = new.name.as_bytes().len() as u64;
         self.check_space(name_bytes + inherited.memory_bytes() + NAME_CHARGE)?;
-        let blocks = self.metadata_blocks(inherited.record_bytes());
+        let blocks = metadata_blocks(inherited.record_bytes());
         self.check_quota(new.parent, QuotaUsage { names: 1, blocks: blocks.into() })?;
         let mut inode = Inode::new(NewKind::File, new.parent, inherited.mode, uid, gid, now);
         (inode.links, inode.replicas, inode.metadata_blocks) = (0, parent.replicas, blocks);
@@ -73,7 +73,7 @@ impl Namespace {
     }
 
     fn finish_staging(&mut self, session: SessionId, ino: InodeId) -> Result<OpReply, Status> {
-        if self.level() >= PATIENCE_SINCE && self.header.staged.len() < STAGED_MAX {
+        if self.header.staged.len() < STAGED_MAX {
             self.header.staged.insert(ino, session);
         }
 

@@ -1,15 +1,18 @@
 //! The table of [store claims](dfs_proto::wire::internal::store_claims). It is replicated, because
 //! a new leader must keep readers waiting even for a mount that it has not heard from.
 
+use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::store_claims::{EXCLUSIVE_CLAIMS_SINCE, StoreClaim};
+use dfs_proto::wire::internal::store_claims::StoreClaim;
 use dfs_proto::wire::namespace::OpReply;
 
 use crate::namespace::state::Namespace;
 
 /// The table is part of the header, which must fit into one row of a Raft snapshot.
 const STORE_CLAIMS_MAX: usize = 4096;
+/// Below this level, only the leader keeps other claims away from an exclusive one.
+const EXCLUSION_SINCE: Level = Level::gate(32);
 
 impl Namespace {
     pub(crate) fn store_claims(&self) -> impl Iterator<Item = (InodeId, SessionId)> {
@@ -33,7 +36,7 @@ impl Namespace {
         self.store_claimants(ino).any(|other| other != session)
     }
 
-    /// The leader holds back the claims of all other sessions until this one has released its own.
+    /// No other session gets a claim until this one has released its own.
     pub fn exclusive_claimant(&self, ino: InodeId) -> Option<SessionId> {
         self.store_claimants(ino).next().filter(|_| self.header.exclusive_claims.contains(&ino))
     }
@@ -43,7 +46,8 @@ impl Namespace {
         self.writer(ino) == Some(session) || self.has_store_claim(session, ino)
     }
 
-    /// Errors: `Busy` while the table is full, and those for an inode that is not a file.
+    /// Errors: `Busy` while the table is full or another session has an exclusive claim, and those
+    /// for an inode that is not a file.
     pub(in crate::namespace) fn claim_stores(
         &mut self,
         session: SessionId,
@@ -51,7 +55,8 @@ impl Namespace {
     ) -> Result<OpReply, Status> {
         self.file(ino)?;
         let is_full = self.header.store_claims.len() >= STORE_CLAIMS_MAX;
-        if is_full && !self.has_store_claim(session, ino) {
+        let is_excluded = self.level() >= EXCLUSION_SINCE && self.exclusive_claimant(ino).is_some();
+        if (is_full || is_excluded) && !self.has_store_claim(session, ino) {
             return Err(Status::Busy);
         }
 
@@ -60,7 +65,7 @@ impl Namespace {
 
         let is_sole_writer =
             self.writer(ino) == Some(session) && !self.is_claimed_by_other(session, ino);
-        if is_sole_writer && self.level() >= EXCLUSIVE_CLAIMS_SINCE {
+        if is_sole_writer {
             self.header.exclusive_claims.insert(ino);
         }
         Ok(OpReply::Done)

@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::internal::Suspension;
@@ -17,8 +16,6 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query};
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::Revocation;
 
-/// Below this protocol level, a session is evicted instead.
-pub(crate) const SUSPENSION_SINCE: Level = Level::new(25);
 /// The error for what a suspended session may not do. Clients of all releases retry after it.
 /// `RightLost` would not do, because a client may infer from it that an earlier commit succeeded.
 pub(crate) const SUSPENDED: Status = Status::SilentWriter;
@@ -57,7 +54,7 @@ impl Namespace {
             let had_locks = had_locks || had_claim;
 
             if is_writer || had_claim {
-                self.change_mount_risks(|risks| risks.on_writes_revoked(session));
+                self.header.mount_risks.on_writes_revoked(session);
             }
             if had_locks || is_writer || had_delegations {
                 self.return_delegation(session, ino)?;
@@ -79,7 +76,7 @@ impl Namespace {
             return Err(Status::Conflict);
         }
         self.clear_revocations(session);
-        self.change_mount_risks(|risks| risks.on_resumed(session));
+        self.header.mount_risks.on_resumed(session);
         Ok(OpReply::Done)
     }
 

@@ -5,11 +5,11 @@
 
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::owner_access::{OWNER_ACCESS_SINCE, OwnerAccess};
+use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::Totals;
 
 use crate::namespace::headroom::Purpose;
-use crate::namespace::state::{HEADROOM_SINCE, Namespace};
+use crate::namespace::state::Namespace;
 use crate::namespace::tables::{Inode, NameBytes, Sums, is_frozen};
 
 /// Maximum number of directory entries counted per log entry.
@@ -50,7 +50,7 @@ impl Namespace {
             self.live_directory(ino)?;
         }
         // Cached totals use memory in every directory.
-        if self.level() >= HEADROOM_SINCE && self.cached_totals(ino).is_none() {
+        if self.cached_totals(ino).is_none() {
             self.check_headroom(Purpose::Totals, 0)?;
         }
         self.measure_for_removal(ino)
@@ -73,15 +73,6 @@ impl Namespace {
     /// What the modes in a subtree allow their owners. Promises nothing unless it is measured.
     pub(in crate::namespace) fn cached_owner_access(&self, ino: InodeId) -> OwnerAccess {
         self.cached_summary(ino).map(|(_, access)| access).unwrap_or_default()
-    }
-
-    /// The summary of a directory's modes before any of its entries is counted.
-    pub(in crate::namespace) fn initial_owner_access(&self, inode: &Inode) -> OwnerAccess {
-        if self.level() >= OWNER_ACCESS_SINCE {
-            inode.owner_access()
-        } else {
-            OwnerAccess::default()
-        }
     }
 
     fn cached_summary(&self, ino: InodeId) -> Option<(Totals, OwnerAccess)> {
@@ -118,14 +109,11 @@ impl Namespace {
         if depth >= SUBTREE_DEPTH_MAX {
             return Err(Status::Loop);
         }
-        if self.level() < HEADROOM_SINCE {
-            self.check_change_limit()?;
-        }
         let inode = self.store.inode(ino).ok_or(Status::Stale)?;
         let begun = inode.sharing().and_then(|sharing| sharing.sums.as_deref());
         let mut sums = begun.cloned().unwrap_or_else(|| {
             let totals = Totals { owner: Some(inode.uid), ..Totals::default() };
-            let owner_access = self.initial_owner_access(&inode);
+            let owner_access = inode.owner_access();
             Sums { totals, owner_access, ..Sums::default() }
         });
         let outcome = self.count_entries(ino, &mut sums, depth, budget);

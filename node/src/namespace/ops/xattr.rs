@@ -5,6 +5,7 @@
 //! them, the store tracks their total size, and the inode's flags record which kinds exist.
 
 use bytes::Bytes;
+use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::internal::{Inherited, XattrOutcome, XattrRequest, acl_with_mode, record_bytes};
 use dfs_proto::limits;
@@ -14,6 +15,7 @@ use dfs_proto::types::{Attributes, InodeId, Timestamp};
 use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, XattrSet};
 use dfs_proto::wire::namespace::{NewKind, OpReply, QueryReply};
 
+use super::quota_charges::metadata_blocks;
 use crate::namespace::state::Namespace;
 
 impl Namespace {
@@ -30,7 +32,7 @@ impl Namespace {
         request.check(inode.kind())?;
         let name = request.name.as_bytes();
         let exists = self.store.xattr(ino, name).is_some();
-        if self.is_replicas_attribute(request.name)
+        if request.name.as_bytes() == REPLICAS_ATTRIBUTE
             && (request.value.is_some() || inode.replicas.chosen().is_some())
         {
             let replicas = request.value.map_or(Ok(Replicas::default()), Replicas::parse)?;
@@ -55,7 +57,7 @@ impl Namespace {
         self.store.inode(ino).ok_or(Status::Stale)?;
         name.check()?;
         name.class()?;
-        if self.is_replicas_attribute(name)
+        if name.as_bytes() == REPLICAS_ATTRIBUTE
             && let Some(count) = self.replicas_of(ino).chosen()
         {
             return Ok(QueryReply::Xattr(count.to_string().into()));
@@ -195,7 +197,7 @@ impl Namespace {
     /// Updates the inode after a change of its extended attributes.
     fn on_xattrs_changed(&mut self, ino: InodeId, mode: u16, now: Timestamp) {
         self.update_xattr_flags(ino);
-        let blocks = self.metadata_blocks(self.metadata_bytes(ino));
+        let blocks = metadata_blocks(self.metadata_bytes(ino));
         self.store.update_inode(ino, |inode| {
             inode.version += 1;
             inode.ctime = now.into();

@@ -97,7 +97,8 @@ pub struct Inode {
 /// A tagged back pointer, whose meaning depends on the inode:
 /// - For an ordinary inode, it is the parent directory, or `NOWHERE` or `SEVERAL` (see
 ///   `tables/sharing.rs`). This is derived from the directory entries and is not serialized.
-/// - For a frozen file or (from level 24) directory, it is the inode that was frozen.
+/// - For a frozen inode, it is the one that was frozen. Directories that a release before 0.2.0
+///   has frozen may lack it.
 /// - For an inode that was unlinked under a quota, it is that quota's directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backref(pub InodeId);

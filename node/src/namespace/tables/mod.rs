@@ -30,7 +30,7 @@ pub use inode::{
     Sums, check_set_attributes, frozen_inode, is_frozen,
 };
 pub(crate) use mount_risks::MountRisks;
-pub use packed::{ALL_PACKED_SINCE, PACKED_AFTER, PACKED_SINCE};
+pub use packed::PACKED_AFTER;
 pub use quotas::DIRECTORIES_MAX;
 pub use record::{
     Entry, Key, NameBytes, Outcome, Record, Revocation, Session, SessionState, Usage, Writer,

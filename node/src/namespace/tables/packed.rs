@@ -12,7 +12,6 @@
 use bytes::Bytes;
 use dfs_proto::cluster::capacity::allocation;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::types::{ChunkHash, InodeId, Timestamp};
@@ -21,13 +20,9 @@ use super::inode::{Backref, Body, File, Inode, PackedTime, frozen_inode, is_froz
 use super::packed_map::Packed;
 use super::slot::{Content, Slot};
 
-/// From this protocol level on, frozen inodes are numbered above [`PACKED_AFTER`] and charged at
-/// their packed size. Older nodes do not pack, so inodes frozen earlier keep the full charge.
-pub const PACKED_SINCE: Level = Level::new(17);
+/// Frozen inodes are numbered above this, and charged at their packed size. Those from before
+/// protocol level 17 have lower numbers, and keep the full charge.
 pub const PACKED_AFTER: u64 = 1 << 61;
-/// From this protocol level on, all other records are charged at their packed size too. See
-/// `Record::discount`.
-pub const ALL_PACKED_SINCE: Level = Level::new(25);
 
 /// Memory charged for a packed inode and a packed slot. Then, for frozen inodes only: the overhead
 /// of inline data, the overhead of a directory entry, and a directory's entry list.

@@ -87,7 +87,7 @@ pub struct Writer {
     pub session: SessionId,
     /// The directory whose quota must leave room for the holder's buffered changes; 0 for none.
     pub quota: InodeId,
-    /// See [`dfs_proto::wire::internal::open_paths`].
+    /// See `ops/open_paths.rs`.
     pub keeps_paths_open: bool,
 }
 
@@ -369,9 +369,7 @@ impl Record {
         }
     }
 
-    /// How much less memory the record is charged from `ALL_PACKED_SINCE` on, when all nodes store
-    /// it compactly. The store sums the discounts at every level, so raising the level needs no
-    /// scan.
+    /// How much less memory the record is charged because nodes store it compactly.
     pub(super) fn discount(&self, key: &Key) -> u64 {
         match (key, self) {
             (Key::Inode(ino), Record::Inode(inode)) => inode_discount(*ino, inode),

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use dfs_proto::limits::LOCKS_PER_INODE_MAX;
+use dfs_proto::posix::locks::DELEGATED_LOCKS_MAX;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::types::{ChunkHash, InodeId, SessionId};
-use dfs_proto::wire::internal::DELEGATED_LOCKS_MAX;
 use dfs_proto::wire::quota::QuotaUsage;
 
 use super::capture::Capture;

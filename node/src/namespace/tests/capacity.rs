@@ -3,11 +3,9 @@
 
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, NodeId};
 
-use crate::namespace::command::Raise;
 use crate::namespace::ops::cluster::RETIRED_MAX;
 use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits};
 
@@ -34,20 +32,18 @@ fn retire(id: u64) -> Command {
     Command::Retire(NodeId(id))
 }
 
-fn cluster(nodes: u64, level: Level) -> Namespace {
+fn cluster(nodes: u64) -> Namespace {
     let mut namespace = Namespace::new(SpaceLimits::default());
     let create = Command::CreateCluster { cluster: ClusterId(1), replicas: 2, awaited: vec![] };
     for command in [create].into_iter().chain((1..=nodes).map(|id| set(id, MemberState::Live))) {
         apply(&mut namespace, command).unwrap();
     }
-    let raise = Raise { level, epoch: namespace.map().epoch };
-    apply(&mut namespace, Command::Raise(raise)).unwrap();
     namespace
 }
 
 #[test]
 fn capacity_is_stable_while_remaining_nodes_can_hold_it() {
-    let mut namespace = cluster(5, Level::OWN);
+    let mut namespace = cluster(5);
     for (command, half_nodes) in [
         (set(5, MemberState::Leaving), 4),
         (set(5, MemberState::Dead), 4),
@@ -65,14 +61,12 @@ fn capacity_is_stable_while_remaining_nodes_can_hold_it() {
         assert_eq!(capacity, Ok(half_nodes * MEMORY / 2), "{command:?}");
     }
     assert_eq!(apply(&mut namespace, retire(6)), Err(Status::Conflict));
-    let mut older = cluster(5, Level::new(22));
-    assert_eq!(apply(&mut older, set(5, MemberState::Dead)), Ok(3 * MEMORY / 2));
 }
 
 #[test]
 fn usage_is_stable_while_member_is_absent() {
     for nodes in 3..7 {
-        let mut namespace = cluster(nodes, Level::OWN);
+        let mut namespace = cluster(nodes);
         let charges = |namespace: &Namespace| {
             let content = [b"1", b"3"]
                 .map(|n| Replicas::parse(n).unwrap().charge(1000, namespace.nominal_map()));
@@ -86,7 +80,7 @@ fn usage_is_stable_while_member_is_absent() {
 
 #[test]
 fn retired_members_are_bounded() {
-    let mut namespace = cluster(3, Level::OWN);
+    let mut namespace = cluster(3);
     for count in 1..=RETIRED_MAX + 2 {
         let id = 3 + count as u64;
         for command in [set(id, MemberState::Live), set(id, MemberState::Dead), retire(id)] {

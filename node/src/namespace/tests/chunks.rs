@@ -336,12 +336,10 @@ fn store_on_targets(world: &mut World, count: u64, length: u32) -> InodeId {
 #[test]
 fn placement_groups_grow_only_in_nearly_empty_cluster() {
     let has_many = |world: &World| world.namespace.map().has_many_groups;
-    let mut old = World::at_level(12);
-    (3..=17).for_each(|node| old.join(node));
-    assert!(!has_many(&old), "the old protocol level does not support more placement groups");
-    old.raise_level();
-    old.leave(17);
-    assert!(has_many(&old), "the additional groups remain when the cluster shrinks");
+    let mut empty = World::new();
+    (3..=17).for_each(|node| empty.join(node));
+    empty.leave(17);
+    assert!(has_many(&empty), "the additional groups remain when the cluster shrinks");
 
     let mut world = World::new();
     (3..=16).for_each(|node| world.join(node));
@@ -396,19 +394,17 @@ fn only_first_scan_after_node_failure_is_unpaced() {
 
 #[test]
 fn partly_freed_file_is_recorded_until_it_is_gone() {
-    for is_raised in [false, true] {
-        let mut world = if is_raised { World::new() } else { World::at_level(12) };
-        let ino = world.file("large");
-        // A slot and its extent take one visit each.
-        for slot in 0..=limits::COMMAND_VISITS_MAX as u64 / 2 {
-            world.write(ino, WriteAt::Offset(slot * SLOT), b"x").unwrap();
-        }
-        world.unlink("large").unwrap();
-        assert!(!world.namespace.is_partly_freed(ino));
-        world.apply(Command::Reap { inos: vec![ino] }).unwrap();
-        assert!(world.namespace.exists(ino));
-        assert_eq!(world.namespace.is_partly_freed(ino), is_raised);
-        world.apply(Command::Reap { inos: vec![ino] }).unwrap();
-        assert!(!world.namespace.exists(ino) && !world.namespace.is_partly_freed(ino));
+    let mut world = World::new();
+    let ino = world.file("large");
+    // A slot and its extent take one visit each.
+    for slot in 0..=limits::COMMAND_VISITS_MAX as u64 / 2 {
+        world.write(ino, WriteAt::Offset(slot * SLOT), b"x").unwrap();
     }
+    world.unlink("large").unwrap();
+    assert!(!world.namespace.is_partly_freed(ino));
+    world.apply(Command::Reap { inos: vec![ino] }).unwrap();
+    assert!(world.namespace.exists(ino));
+    assert!(world.namespace.is_partly_freed(ino));
+    world.apply(Command::Reap { inos: vec![ino] }).unwrap();
+    assert!(!world.namespace.exists(ino) && !world.namespace.is_partly_freed(ino));
 }

@@ -128,7 +128,7 @@ fn recovery_keeps_files_and_drops_members_and_sessions() {
         (map.cluster, map.epoch, &map.voters[..], map.replicas),
         (ClusterId(10), Epoch(epoch.0 + 3), &[NodeId(5)][..], 2)
     );
-    assert_eq!(map.members, [member(5, 1).with_default_zone(Level::OWN)]);
+    assert_eq!(map.members, [member(5, 1).with_default_zone()]);
     assert_eq!(world.namespace.sessions().len(), 0);
     assert_eq!((world.namespace.applied(), world.namespace.time()), (applied + 1, time));
     assert!(

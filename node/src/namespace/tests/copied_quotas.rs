@@ -82,14 +82,3 @@ fn copied_quotas_do_not_nest() {
         "`inner` lost its quota under `outer`, so a fork of `inner` has none"
     );
 }
-
-#[test]
-fn images_from_before_an_upgrade_are_not_reused() {
-    let mut world = World::at_level(23);
-    let (top, _) = world.homes();
-    let old = world.fork(top, ROOT, "old").unwrap();
-    world.raise_level();
-    let new = world.fork(top, ROOT, "new").unwrap();
-    assert_eq!(world.namespace.quota(world.at(old, "homes/user")), Ok(None));
-    world.assert_limited(world.at(new, "homes/user"));
-}

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrName};
 
 use super::*;
@@ -219,40 +218,36 @@ fn skipped_files_leave_room_for_other_layouts() {
 fn future_client_timestamps_are_clamped() {
     let ahead = Timestamp { seconds: 3600, nanos: 0 };
     let chosen = Timestamp { seconds: 9999, nanos: 0 };
-    for (level, is_corrected) in [(15, false), (Level::OWN.number(), true)] {
-        let mut world = World::at_level(level);
-        let parent = world.directory(ROOT, "own");
-        world.op(Op::AcquireWrite { ino: parent }).unwrap();
-        let expected =
-            |world: &World, reported| if is_corrected { world.namespace.time() } else { reported };
-        let ino = world.next_inode(SESSION);
-        let create = Change::Create {
-            ino,
-            parent,
-            name: name(&format!("file-{level}")),
-            kind: NewKind::File,
-            mode: 0o644,
-            uid: 0,
-            gid: 0,
-        };
-        let set = SetAttributes {
-            atime: Some(SetTime::At(chosen)),
-            mtime: Some(SetTime::At(ahead)),
-            ctime: Some(SetTime::At(ahead)),
-            ..SetAttributes::default()
-        };
-        let steps = [create, Change::SetAttributes { ino, set }];
-        let steps = steps.map(|change| JournalEntry { at: ahead, change }).into();
-        let first = world.namespace.session(SESSION).unwrap().last_step + 1;
-        let outcome = world.op(Op::Batch(Batch { first, steps, open_orphans: Vec::new() }));
-        assert!(matches!(outcome, Ok(OpReply::Batch { refused: None, .. })), "{outcome:?}");
-        let new_inode = world.attributes(ino);
-        let time = expected(&world, ahead);
-        assert_eq!((new_inode.atime, new_inode.mtime, new_inode.ctime), (chosen, time, time));
-        let written_at = Some(ahead.after(Duration::from_secs(5)));
-        let patches = vec![inline_patch(WriteAt::Offset(0), b"new")];
-        let commit = WritebackCommit { written_at, ..commit_of(ino, patches, Vec::new()) };
-        assert_eq!(world.commit(vec![commit]), [Ok(())]);
-        assert_eq!(Some(world.attributes(ino).mtime), written_at.map(|at| expected(&world, at)));
-    }
+    let mut world = World::new();
+    let parent = world.directory(ROOT, "own");
+    world.op(Op::AcquireWrite { ino: parent }).unwrap();
+    let ino = world.next_inode(SESSION);
+    let create = Change::Create {
+        ino,
+        parent,
+        name: name("file"),
+        kind: NewKind::File,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+    };
+    let set = SetAttributes {
+        atime: Some(SetTime::At(chosen)),
+        mtime: Some(SetTime::At(ahead)),
+        ctime: Some(SetTime::At(ahead)),
+        ..SetAttributes::default()
+    };
+    let steps = [create, Change::SetAttributes { ino, set }];
+    let steps = steps.map(|change| JournalEntry { at: ahead, change }).into();
+    let first = world.namespace.session(SESSION).unwrap().last_step + 1;
+    let outcome = world.op(Op::Batch(Batch { first, steps, open_orphans: Vec::new() }));
+    assert!(matches!(outcome, Ok(OpReply::Batch { refused: None, .. })), "{outcome:?}");
+    let new_inode = world.attributes(ino);
+    let time = world.namespace.time();
+    assert_eq!((new_inode.atime, new_inode.mtime, new_inode.ctime), (chosen, time, time));
+    let written_at = Some(ahead.after(Duration::from_secs(5)));
+    let patches = vec![inline_patch(WriteAt::Offset(0), b"new")];
+    let commit = WritebackCommit { written_at, ..commit_of(ino, patches, Vec::new()) };
+    assert_eq!(world.commit(vec![commit]), [Ok(())]);
+    assert_eq!(world.attributes(ino).mtime, world.namespace.time());
 }

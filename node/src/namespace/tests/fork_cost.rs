@@ -38,8 +38,8 @@ impl World {
 }
 
 #[test]
-fn images_share_unchanged_files_after_upgrade() {
-    let mut world = World::at_level(23);
+fn images_share_unchanged_files() {
+    let mut world = World::new();
     let source = world.wide_directory();
     let cost = |world: &mut World, text| {
         world.append_to_first(source).unwrap();
@@ -48,9 +48,7 @@ fn images_share_unchanged_files_after_upgrade() {
         world.namespace.check_invariants();
         (world.metadata_bytes() - before) / FILES
     };
-    assert!(cost(&mut world, "a") > 1000 && cost(&mut world, "b") > 1000);
-    world.raise_level();
-    assert!(cost(&mut world, "c") > 1000, "images from before the upgrade cannot be reused");
+    assert!(cost(&mut world, "c") > 1000);
     assert!(cost(&mut world, "d") < 100);
     world.remove_tree(ROOT, "d").unwrap();
     world.reap_all();

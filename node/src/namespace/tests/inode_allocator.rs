@@ -1,5 +1,5 @@
 //! Tests the allocation of inode numbers to sessions that create files locally. A session gets
-//! small *blocks* of numbers or, before protocol level 14, a *range* of 2^32 numbers.
+//! small *blocks* of numbers or, if it asks for none, a *range* of 2^32 numbers.
 
 use super::*;
 use crate::namespace::ops::inode_allocator::SessionInodeNumbers;
@@ -77,19 +77,11 @@ fn legacy_client_gets_range_with_reservation() {
     assert_eq!(request_numbers(&mut world, OTHER, 0), (block, last));
 }
 
-/// A client that connects before the protocol level is raised starts with a range.
 #[test]
 fn session_switches_from_range_to_blocks() {
-    let mut world = World::at_level(12);
-    world.raise_to(14);
-    let range = world.namespace.session(SESSION).unwrap().last_inode;
+    let mut world = World::new();
+    let (_, range) = request_numbers(&mut world, SESSION, 0);
     assert!(range.0 >> 32 > 0);
-    assert_eq!(
-        request_numbers(&mut world, SESSION, 10),
-        (InodeBlock::default(), range),
-        "at level 14, a session with a range cannot switch to blocks"
-    );
-    world.raise_level();
     let (block, last) = request_numbers(&mut world, SESSION, 10);
     assert_eq!((block.last.0 - block.after.0, last), (10, InodeId(0)));
     let session = world.namespace.session(SESSION).unwrap();
@@ -130,15 +122,17 @@ fn blocks_per_session_are_limited() {
 
 #[test]
 fn high_water_marks_identify_new_inodes_in_ranges() {
-    let mut world = World::at_level(12);
+    let mut world = World::new();
     let old = world.file("old");
     world.open(OTHER);
+    [SESSION, OTHER].into_iter().for_each(|id| _ = request_numbers(&mut world, id, 0));
     let of_ended = world.next_inode(OTHER);
     world.apply(Command::EndSession { session: OTHER }).unwrap();
     let last = world.namespace.last_inodes();
     let new = world.file("new");
     let later = SessionId(9);
     world.open(later);
+    request_numbers(&mut world, later, 0);
     for ino in [new, world.next_inode(SESSION), world.next_inode(later)] {
         assert!(last.precede(ino), "{ino:?}");
     }

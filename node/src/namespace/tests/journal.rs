@@ -17,7 +17,7 @@ fn with_two_names(mut world: World) -> (World, InodeId, InodeId) {
 
 #[test]
 fn changing_hard_link_requires_file_delegation() {
-    let (mut world, parent, file) = with_two_names(World::at_level(12));
+    let (mut world, parent, file) = with_two_names(World::new());
     let rename = Change::Rename {
         from_parent: parent,
         from_name: name("file"),
@@ -29,8 +29,6 @@ fn changing_hard_link_requires_file_delegation() {
     let refused = (0, Some(Status::Conflict));
     assert_eq!(world.batch(1, changes.clone()), refused);
     world.op(Op::AcquireWrite { ino: file }).unwrap();
-    assert_eq!(world.batch(1, changes.clone()), refused, "rejected at older protocol levels");
-    world.raise_level();
     assert_eq!(world.batch(1, changes), (2, None));
     assert_eq!(world.attributes(file).links, 1);
     world.namespace.check_invariants();
@@ -38,7 +36,7 @@ fn changing_hard_link_requires_file_delegation() {
 
 #[test]
 fn journal_can_only_empty_or_extend_a_file() {
-    let (mut world, _, ino) = with_two_names(World::at_level(12));
+    let (mut world, _, ino) = with_two_names(World::new());
     let size = |size| {
         let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
         vec![Change::SetAttributes { ino, set }]
@@ -46,12 +44,6 @@ fn journal_can_only_empty_or_extend_a_file() {
     world.op(Op::AcquireWrite { ino }).unwrap();
     let patches = vec![inline_patch(WriteAt::Offset(0), b"bytes")];
     assert_eq!(world.commit(vec![commit_of(ino, patches, Vec::new())]), [Ok(())]);
-    assert_eq!(
-        world.batch(1, size(0)),
-        (0, Some(Status::NotSupported)),
-        "older protocol levels reject a journaled truncation"
-    );
-    world.raise_level();
     assert_eq!(world.batch(1, size(1)), (0, Some(Status::NotSupported)));
     assert_eq!(world.attributes(ino).size, 5);
     assert_eq!(world.batch(1, size(0)), (1, None));

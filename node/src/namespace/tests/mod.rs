@@ -127,9 +127,9 @@ impl World {
         World::start(limits, Level::OWN)
     }
 
-    /// A cluster of an earlier release, to test its rules or what an upgrade makes of its state.
-    pub fn at_level(level: u16) -> World {
-        World::start(SpaceLimits::default(), Level::new(level))
+    /// A cluster that still has a node of the previous release.
+    pub fn at_oldest_level() -> World {
+        World::start(SpaceLimits::default(), Level::OLDEST)
     }
 
     fn start(limits: SpaceLimits, level: Level) -> World {
@@ -138,8 +138,8 @@ impl World {
         let cluster = ClusterId(9);
         let replicas = 2;
         world.apply(Command::CreateCluster { cluster, replicas, awaited: Vec::new() }).unwrap();
-        if level > Level::FIRST {
-            world.raise_to(level.number());
+        if level > Level::OLDEST {
+            world.raise_level();
         }
 
         (1..=2).for_each(|node| world.join(node));
@@ -234,11 +234,7 @@ impl World {
 
     /// Raises the cluster to the newest protocol level.
     pub fn raise_level(&mut self) {
-        self.raise_to(Level::OWN.number());
-    }
-
-    fn raise_to(&mut self, level: u16) {
-        let raise = Raise { level: Level::new(level), epoch: self.namespace.map().epoch };
+        let raise = Raise { level: Level::OWN, epoch: self.namespace.map().epoch };
         self.apply(Command::Raise(raise)).unwrap();
     }
 

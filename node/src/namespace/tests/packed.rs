@@ -1,6 +1,4 @@
-//! Tests the compact ("packed") representation of files. Nodes charge memory at the packed size
-//! from protocol level 17 on for the immutable files that forks share, and from level 25 on for
-//! all.
+//! Tests the compact ("packed") representation of files, and the memory that nodes charge for it.
 
 use super::*;
 
@@ -30,33 +28,19 @@ fn assert_same_files(world: &World, source: InodeId, fork: InodeId) {
 }
 
 #[test]
-fn packing_halves_charged_memory() {
-    let percent = |level| {
-        let mut world = World::at_level(level);
-        let charge = |world: &World| world.namespace.usage().namespace_bytes;
-        let empty = charge(&world);
-        let source = small_files(&mut world);
-        let ordinary = charge(&world) - empty;
-        world.fork(source, ROOT, "copy").unwrap();
-        world.remove_tree(ROOT, "source").unwrap();
-        world.reap_all();
-        (charge(&world) - empty) * 100 / ordinary
-    };
-    assert!(percent(17) <= 55, "{}", percent(17));
-    assert!(percent(16) >= 100, "older nodes do not pack");
-}
-
-#[test]
-fn existing_files_are_charged_less_once_the_level_is_raised() {
-    let mut world = World::at_level(24);
+fn packed_files_are_charged_little_memory() {
+    let mut world = World::new();
     let empty = world.namespace.usage().namespace_bytes;
-    small_files(&mut world);
     let per_file = |world: &World| (world.namespace.usage().namespace_bytes - empty) / FILES - 100;
-    assert!(per_file(&world) > 540, "{}", per_file(&world));
-    let hash = world.namespace.tables_hash();
-    world.raise_to(25);
-    assert!(per_file(&world) <= 300, "{}", per_file(&world));
-    assert_eq!(world.namespace.tables_hash(), hash);
+
+    let source = small_files(&mut world);
+    let ordinary = per_file(&world);
+    assert!(ordinary <= 300, "{ordinary}");
+
+    world.fork(source, ROOT, "copy").unwrap();
+    world.remove_tree(ROOT, "source").unwrap();
+    world.reap_all();
+    assert!(per_file(&world) <= ordinary, "{}", per_file(&world));
     world.namespace.check_invariants();
 }
 
@@ -91,11 +75,11 @@ fn defragmenting_changes_nothing() {
 
 #[test]
 fn fork_resumes_across_level_change() {
-    let mut world = World::at_level(16);
+    let mut world = World::at_oldest_level();
     let source = small_files(&mut world);
     let fork = Op::Fork(Fork::new(source, (ROOT, name("copy")), None));
     assert_eq!(world.op_once(fork), Err(Status::Unfinished));
-    world.raise_to(17);
+    world.raise_level();
     let fork = world.fork(source, ROOT, "copy").unwrap();
     assert_same_files(&world, source, fork);
     world.remove_tree(ROOT, "source").unwrap();

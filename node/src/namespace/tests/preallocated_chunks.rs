@@ -72,24 +72,6 @@ fn saving_returns_with_the_last_preallocated_reference() {
     assert_eq!(world.namespace.usage().charged_bytes, compressed);
 }
 
-#[test]
-fn saving_lost_at_level_25_returns_after_the_upgrade() {
-    let mut world = World::at_level(25);
-    let [original, copy] = ["original", "copy"].map(|name| world.file(name));
-    fill(&mut world, original, 1);
-    fill(&mut world, copy, 1);
-    audit(&mut world, 1);
-    let saving = world.namespace.compression_saving();
-    assert!(saving > 0);
-    preallocate(&mut world, copy);
-    world.truncate(copy, 0).unwrap();
-    [1, 2].into_iter().for_each(|node| report(&mut world, node, 1));
-    assert_eq!(world.namespace.compression_saving(), 0);
-    world.raise_level();
-    audit(&mut world, 1);
-    assert_eq!(world.namespace.compression_saving(), saving);
-}
-
 /// The model of a file with one slot.
 #[derive(Clone, Copy, Default)]
 struct ModelFile {
@@ -104,14 +86,10 @@ fn savings_match_model() {
     for seed in seeds(0..40) {
         let _replay = Replay("namespace::tests::preallocated_chunks::savings", seed);
         let mut random = Random::new(seed);
-        let mut world = World::at_level(25);
+        let mut world = World::new();
         let inos = ["a", "b", "c", "d"].map(|name| world.file(name));
         let mut files = [ModelFile::default(); 4];
-        let upgrade_step = random.below(STEPS / 2);
-        for step in 0..STEPS {
-            if step == upgrade_step {
-                world.raise_level();
-            }
+        for _ in 0..STEPS {
             let index = random.below(inos.len() as u64) as usize;
             let content = random.below(CONTENTS.into()) as u8;
             let mut is_audited = false;
@@ -140,7 +118,7 @@ fn savings_match_model() {
                 let saving = world.namespace.saving_of(&hash_of(content));
                 if files.iter().any(|file| file.content == Some(content) && file.is_preallocated) {
                     assert_eq!(saving, 0, "preallocated space stays reserved");
-                } else if is_audited && step >= upgrade_step {
+                } else if is_audited {
                     assert!(saving > SLOT / 2, "the saving returns");
                 }
             }

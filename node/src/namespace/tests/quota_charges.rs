@@ -144,19 +144,11 @@ fn open_file_of_removed_subtree_counts() {
 }
 
 #[test]
-fn charges_begin_with_the_upgrade() {
-    let mut world = World::at_level(23);
+fn byte_limit_implies_a_file_limit() {
+    let mut world = World::new();
     let (top, file) = limited(&mut world, 16);
-    label(&mut world, file, 100).unwrap();
-    let snap_dir = snapshot(&mut world, top, "old", Some(10)).unwrap();
-    assert_eq!(world.attributes(file).quota(), None);
-    world.raise_level();
     assert_eq!(world.attributes(file).quota(), Some(top));
-    assert_eq!(world.namespace.space_in(top).inodes_available, 4095, "the implied file limit");
-    world.remove_tree(snap_dir, "old").unwrap();
-    assert_eq!(world.quota_usage(top), (1, 8));
-    label(&mut world, file, 2).unwrap();
-    assert_eq!(world.quota_usage(top), (1, 10));
+    assert_eq!(world.namespace.space_in(top).inodes_available, 4095);
 }
 
 /// A removed subtree is pinned while it is open. If the pinned subtrees do not fit into the quota,

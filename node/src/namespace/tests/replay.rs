@@ -1,9 +1,8 @@
 //! Replays logs recorded by earlier releases. Each entry must produce the recorded reply, effects
 //! and state, because nodes of different releases apply the same log.
 //!
-//! The recordings are in `tests/frozen/`. `LEVEL.logs` is encoded at that protocol level; the older
-//! `NAME.entries` files use only the first level. From level 31 on, each log starts from a Raft
-//! snapshot at its level, so that replaying it needs none of the earlier rules.
+//! The recordings are in `tests/frozen/`. `LEVEL.logs` is encoded at that protocol level. Each log
+//! starts from a Raft snapshot at its level, so that replaying it needs none of the earlier rules.
 //!
 //! Before each release, run the command below. It records the logs of the other namespace tests and
 //! messages of every kind (`tests/fuzz/recorded.rs`), and never overwrites a recording.
@@ -44,15 +43,12 @@ struct RecordedLog {
     steps: Vec<RecordedEntry>,
     /// Length and hash of a Raft snapshot of the final state.
     snapshot: (u64, u64),
-    /// A Raft snapshot of the initial state. Without one, the namespace is empty.
+    /// A Raft snapshot of the initial state.
     start: Bytes,
 }
 
 impl RecordedLog {
     fn initial_state(&self) -> Namespace {
-        if self.start.is_empty() {
-            return super::with_small_budget(Namespace::new(self.limits));
-        }
         let namespace = super::load_snapshot(Level::present(), &self.start);
         assert_eq!(namespace.level(), Level::present());
         namespace
@@ -187,7 +183,6 @@ fn recorded_entries_have_the_same_results() {
         let path = file.expect("readable").path();
         let recording = path.file_name().expect("a name").to_string_lossy().into_owned();
         let level = match recording.rsplit_once('.') {
-            Some((_, "entries")) => Level::FIRST,
             Some((level, "logs")) => {
                 Level::new(level.parse().expect("a `.logs` file is named after its level"))
             }

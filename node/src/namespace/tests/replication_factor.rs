@@ -93,14 +93,6 @@ fn replication_factor_is_inherited_at_creation() {
 }
 
 #[test]
-fn older_levels_store_attribute_as_plain_xattr() {
-    let mut world = World::at_level(12);
-    world.set_replicas(ROOT, "many").unwrap();
-    let file = world.file("file");
-    assert_eq!((world.replicas(ROOT), world.replicas(file)), (Some("many".into()), None));
-}
-
-#[test]
 fn repair_corrects_wrong_replica_count() {
     let (mut world, [one, three]) = world();
     let scratch = world.file_in(one, "file");

@@ -200,7 +200,7 @@ fn suspension_lasts_until_the_client_knows_of_every_revocation() {
     world.op(Op::AcquireWrite { ino: files[0] }).unwrap();
 }
 
-/// The leader logs an older client's request at that client's level.
+/// A leader of 0.8.0 logs an older client's request at level 30.
 #[test]
 fn only_clients_of_level_31_keep_paths_open() {
     let mut world = World::new();

@@ -1,4 +1,4 @@
-//! Tests the rules of the `.snap` directory, before and after an upgrade to level 24.
+//! Tests the rules of the `.snap` directory.
 
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrCondition, XattrFlags, XattrName};
 use dfs_test_support::posix::acl_with_user;
@@ -14,10 +14,10 @@ fn is_delegated(world: &mut World, ino: InodeId) -> bool {
 }
 
 #[test]
-fn level_23_admits_directories_and_drops_empty_snap_dir() {
-    let mut world = World::at_level(23);
+fn unused_snap_dir_is_protected_but_dropped_for_a_delegation() {
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
-    let other = world.directory(ROOT, "other");
+    world.directory(ROOT, "other");
     world.create(source, "file", NewKind::File).unwrap();
     let opened = world.op(Op::OpenSnapshots(source));
     let Ok(OpReply::Entry { attributes: Attributes { ino, .. }, .. }) = opened else { panic!() };
@@ -29,16 +29,9 @@ fn level_23_admits_directories_and_drops_empty_snap_dir() {
     assert_eq!(moved, Err(Status::NotPermitted));
     let granted = world.op(Op::AcquireWrite { ino });
     assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: false, .. })));
-    assert!(world.rename((ROOT, "other"), (ino, "other"), RenameMode::Replace).is_ok());
-    assert_eq!(world.attributes(other).parent, ino);
     let remove = Op::Rmdir { parent: source, name: name(".snap") };
-    assert_eq!(world.op(remove.clone()), Err(Status::NotEmpty));
     let acquire = Op::AcquireWrite { ino: source };
-    let granted = world.op(acquire.clone());
-    assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: false, .. })));
-    // An empty `.snap` is removed when a session acquires the directory delegation.
-    world.remove_tree(ino, "other").unwrap();
-    let granted = world.op(acquire.clone());
+    let granted = world.op(acquire);
     assert!(matches!(granted, Ok(OpReply::WriteDelegation { granted: true, .. })));
     assert_eq!(world.namespace.child(source, &name(".snap")), None);
     world.namespace.check_invariants();
@@ -69,11 +62,10 @@ fn only_snapshots_can_be_moved_into_snap_dir() {
 
 #[test]
 fn snap_dir_outlives_its_last_snapshot() {
-    let mut world = World::at_level(23);
+    let mut world = World::new();
     let [used, unused] = ["used", "unused"].map(|name| world.directory(ROOT, name));
     let [snap_dir, _] = [used, unused].map(|ino| open_snap_dir(&mut world, ino));
     world.fork(used, snap_dir, "s").unwrap();
-    world.raise_level();
     world.remove_tree(snap_dir, "s").unwrap();
     assert!(is_delegated(&mut world, unused) && !is_delegated(&mut world, used));
     assert_eq!([used, unused].map(|ino| world.namespace.snap_dir(ino)), [Some(snap_dir), None]);
@@ -82,8 +74,8 @@ fn snap_dir_outlives_its_last_snapshot() {
 }
 
 #[test]
-fn inodes_are_flagged_from_the_upgrade_until_promotion() {
-    let mut world = World::at_level(23);
+fn inodes_are_flagged_until_promotion() {
+    let mut world = World::new();
     let source = world.directory(ROOT, "source");
     let below = world.directory(source, "below");
     world.create(below, "file", NewKind::File).unwrap();
@@ -95,8 +87,6 @@ fn inodes_are_flagged_from_the_upgrade_until_promotion() {
         [snap_dir, root, below, file]
             .map(|ino| world.attributes(ino).xattrs.has(XattrFlags::IN_SNAPSHOT))
     };
-    assert_eq!(flags(&world), [false; 4]);
-    world.raise_level();
     assert_eq!(flags(&world), [false, true, true, true]);
     world.rename((snap_dir, "s"), (ROOT, "promoted"), RenameMode::Replace).unwrap();
     assert_eq!(flags(&world), [false; 4]);
@@ -104,7 +94,7 @@ fn inodes_are_flagged_from_the_upgrade_until_promotion() {
 
 #[test]
 fn snap_dir_follows_the_acl_without_granting_writes() {
-    let mut world = World::at_level(23);
+    let mut world = World::new();
     let ino = world.directory(ROOT, "source");
     let name = XattrName::new(ACCESS_ACL).unwrap();
     let grant = |user| Op::SetXattr {
@@ -118,9 +108,6 @@ fn snap_dir_follows_the_acl_without_granting_writes() {
     world.op(grant(11)).unwrap();
     let snap_dir = open_snap_dir(&mut world, ino);
     let acl = |world: &World| world.namespace.store.xattr(snap_dir, ACCESS_ACL).map(<[u8]>::to_vec);
-    assert_eq!(acl(&world), None);
-    world.raise_level();
-    open_snap_dir(&mut world, ino);
     assert_eq!(acl(&world), Some(acl_with_user(7, 11, 7, 0, 5, 0)));
     world.op(grant(12)).unwrap();
     assert_eq!(acl(&world), Some(acl_with_user(7, 12, 7, 0, 5, 0)));

@@ -643,14 +643,12 @@ fn compaction_fails_if_too_many_extents_remain() {
 fn fragmented_slot_is_sealed_while_it_can_be_compacted() {
     let overwrite = |world: &mut World, ino| world.write(ino, WriteAt::Offset(2000), b"y").err();
     let sealed = || {
-        let mut world = World::at_level(28);
+        let mut world = World::new();
         let ino = world.file("a");
         world.write_chunk(ino, 0, large(1)).unwrap();
         for at in 1..=limits::COMPACTED_EXTENTS_MAX as u64 / 2 {
             world.write(ino, WriteAt::Offset(2000 * at), b"x").unwrap();
         }
-        assert_eq!(overwrite(&mut world, ino), None, "older levels seal nothing");
-        world.raise_level();
         assert_eq!(overwrite(&mut world, ino), Some(Status::Busy));
         (world, ino)
     };

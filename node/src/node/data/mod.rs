@@ -1,6 +1,5 @@
 //! The data plane: serves chunks, reconciles them with the log and repairs missing replicas.
 
-mod decoding;
 pub(crate) mod repair;
 pub(crate) mod replica_notices;
 pub(crate) mod storage;

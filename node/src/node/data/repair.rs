@@ -16,19 +16,19 @@ use std::time::Duration;
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement;
-use dfs_proto::compression::{COMPRESSION_SINCE, RATIO_MAX, StoredChunk};
-use dfs_proto::internal::{LOCALITY_SINCE, split_receipts};
+use dfs_proto::compression::{RATIO_MAX, StoredChunk};
+use dfs_proto::internal::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, Epoch, NodeId, UploadId};
-use dfs_proto::wire::internal::{MemoryPressure, PRESSURE_SINCE, SizedReplica};
+use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
 use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
 use dfs_proto::wire::namespace::ChunkClaim;
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, Namespace, PlacedChunk, can_be_under_pressure, count_replicas};
-use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE};
+use crate::node::config::InjectedBug;
 use crate::node::io::{Io, Purpose, Stage};
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
@@ -174,7 +174,7 @@ impl Repair {
 
     /// Whether another node may pull `length` bytes now. Also tells it of client traffic here.
     pub fn admit_pull(&mut self, io: &mut Io, puller: NodeId, length: u64) -> bool {
-        if io.map.level >= LOCALITY_SINCE && self.pacing.should_notify(io.now, puller) {
+        if self.pacing.should_notify(io.now, puller) {
             let request = Request::PaceRebalancing;
             io.request(puller, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
         }
@@ -248,7 +248,7 @@ impl Repair {
     /// Has the log record this node's memory pressure, and starts shedding chunks once it does.
     fn report_pressure(&mut self, io: &mut Io, metadata: &mut MetadataStore, chunks: &ChunkStore) {
         let namespace = &metadata.namespace;
-        if namespace.level() < PRESSURE_SINCE || !metadata.has_namespace(io) {
+        if !metadata.has_namespace(io) {
             return;
         }
         let recorded = namespace.pressure_on(io.id);
@@ -378,9 +378,9 @@ impl Repair {
             return;
         }
         // A signalled node would have to pass the replica on, so it takes only what would otherwise
-        // be lost. Leaders of older releases wait for full replication.
+        // be lost.
         let is_endangered = count_replicas(&io.map, placed.holders) == 0;
-        if io.is_signalled && !is_endangered && io.map.level >= LOGGED_SHUTDOWN_SINCE {
+        if io.is_signalled && !is_endangered {
             return;
         }
         // If the replica does not fit alongside the pulls in flight, the next scan plans it again
@@ -388,9 +388,7 @@ impl Repair {
         // so with no other pull in flight it relies on the leader's order.
         let saving = match has_namespace {
             true => namespace.saving_of(&hash),
-            false if self.pulls.is_empty() && io.map.level >= COMPRESSION_SINCE => {
-                u64::from(length - length / RATIO_MAX as u32)
-            }
+            false if self.pulls.is_empty() => u64::from(length - length / RATIO_MAX as u32),
             false => 0,
         };
         if space_needed(&io.map, io.id, &placed) - saving
@@ -554,8 +552,7 @@ impl Repair {
             Some(SizedReplica { hash, upload_id, length, size })
         };
         let sized: Vec<SizedReplica> = items.iter().filter_map(to_replica).collect();
-        let has_sizes =
-            io.map.level >= COMPRESSION_SINCE && sized.iter().any(|copy| copy.size < copy.length);
+        let has_sizes = sized.iter().any(|copy| copy.size < copy.length);
         let copies = sized.iter().map(|&copy| copy.into()).collect();
         if leader == io.id {
             let command = match has_sizes {

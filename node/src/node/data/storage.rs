@@ -34,17 +34,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::placement::{self, PlacementTable};
-use dfs_proto::compression::{COMPRESSION_SINCE, StoredChunk};
-use dfs_proto::internal::REWRITES_SINCE;
+use dfs_proto::compression::StoredChunk;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_proto::types::{ChunkHash, Epoch, NodeId, SessionId, UploadId};
+use dfs_proto::types::{ByteRange, ChunkHash, Epoch, NodeId, SessionId, UploadId};
 use dfs_proto::wire::internal::{CompressedPart, CompressedUpload};
 use dfs_proto::wire::message::{DebugAction, HeldReplica, Request, Response, Verdict};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, WriteIf};
 
-use super::decoding::{DecodeQueue, Read};
 use super::repair::{Repair, used_bytes};
 use super::replica_notices::ReplicaNotices;
 use crate::chunk::{ChunkStore, OtherUploads, Part};
@@ -85,7 +83,6 @@ pub(crate) struct Storage {
     pub notices: ReplicaNotices,
     placement: PlacementTable,
     reports: Reports,
-    decoding: DecodeQueue,
     to_compress: VecDeque<(ChunkHash, UploadId)>,
     /// Whether clients may corrupt chunks on this node, for end-to-end tests.
     pub faults_permitted: bool,
@@ -121,7 +118,6 @@ impl Storage {
             notices: ReplicaNotices::default(),
             placement: PlacementTable::new(),
             reports: Reports::default(),
-            decoding: DecodeQueue::default(),
             to_compress: VecDeque::new(),
             faults_permitted: false,
             costly_requests: 0,
@@ -145,37 +141,19 @@ impl Storage {
         payload: Bytes,
     ) {
         let namespace = &metadata.namespace;
-        // Where clients cannot ask for a grant, a reservation counts as one.
-        let lacks_grants = io.level_of(reply_to.link).min(io.map.level) < REWRITES_SINCE;
-        let is_reserved = |upload: &CompressedUpload| {
-            lacks_grants && namespace.reserved(upload.upload_id.session) >= upload.length.into()
-        };
         let uploaded = match request {
             Request::Put { epoch, hash, upload_id } => {
                 let upload =
                     CompressedUpload { epoch, hash, upload_id, length: payload.len() as u32 };
-                self.put(io, namespace, &upload, payload, is_reserved(&upload))
+                self.put(io, namespace, &upload, payload, false)
             }
-            Request::PutCompressed(upload) => {
-                self.put(io, namespace, &upload, payload, is_reserved(&upload))
-            }
+            Request::PutCompressed(upload) => self.put(io, namespace, &upload, payload, false),
             Request::PutGranted(upload) => self.put(io, namespace, &upload, payload, true),
             Request::PutExisting { epoch, hash, upload_id } => self
                 .check_placement(io, epoch, &hash)
                 .and_then(|()| self.chunks.upload(io.now, hash, upload_id, None))
                 .map(|()| hash),
-            Request::Get { hash, range } => {
-                let read = Read { reply_to, hash, range };
-                let is_old = io.level_of(reply_to.link) < COMPRESSION_SINCE;
-                if !(is_old && self.chunks.is_compressed(&hash)) {
-                    let part = self.chunks.get_stored(&hash, range);
-                    return self.answer_read(io, metadata, read, part);
-                }
-                if self.decoding.push(read) {
-                    return;
-                }
-                Err(Status::Busy)
-            }
+            Request::Get { hash, range } => return self.read(io, metadata, reply_to, hash, range),
             Request::Suspect { .. } if !self.admit_costly() => Err(Status::Busy),
             Request::Suspect { hash } => {
                 self.drop_if_corrupt(&hash);
@@ -207,15 +185,15 @@ impl Storage {
         }
     }
 
-    /// `part` comes with whether it is compressed.
-    fn answer_read(
+    fn read(
         &mut self,
         io: &mut Io,
         metadata: &MetadataStore,
-        Read { reply_to, hash, .. }: Read,
-        part: Result<(Part, bool), Status>,
+        reply_to: ReplyTo,
+        hash: ChunkHash,
+        range: ByteRange,
     ) {
-        match part {
+        match self.chunks.get_stored(&hash, range) {
             Ok((Part { range, total, proof, bytes }, is_compressed)) => {
                 let response = match is_compressed {
                     true => Response::Compressed(CompressedPart { range, total, proof }),
@@ -253,7 +231,7 @@ impl Storage {
 
     /// Announces the size of a recorded replica, if it is compressed.
     fn announce_size(&mut self, io: &Io, hash: ChunkHash, upload_id: UploadId) {
-        if io.map.level >= COMPRESSION_SINCE && self.chunks.is_compressed(&hash) {
+        if self.chunks.is_compressed(&hash) {
             self.repair.announce_size(io.now, hash, upload_id);
         }
     }
@@ -271,7 +249,7 @@ impl Storage {
                     false => namespace.saving_of(hash) > 0,
                 };
                 let is_recorded = placed.holders.contains(&io.id);
-                if is_news && is_recorded && io.map.level >= COMPRESSION_SINCE {
+                if is_news && is_recorded {
                     self.repair.announce_size(io.now, *hash, placed.upload_id);
                 }
             }
@@ -314,10 +292,8 @@ impl Storage {
     /// chunk's current placement targets. A client with the current map is always accepted, because
     /// it may have skipped full or dead targets.
     fn check_placement(&mut self, io: &Io, epoch: Epoch, hash: &ChunkHash) -> Result<(), Status> {
-        // Older clients use fewer placement groups, so accept either grouping.
-        let groups = [placement::group_in(&io.map, hash), placement::group_of(hash)];
-        let is_target = |group| self.placement.owners(&io.map, group).contains(&io.id);
-        if epoch >= io.map.epoch || groups.into_iter().any(is_target) {
+        let group = placement::group_in(&io.map, hash);
+        if epoch >= io.map.epoch || self.placement.owners(&io.map, group).contains(&io.id) {
             return Ok(());
         }
         Err(Status::StaleMap)
@@ -367,7 +343,6 @@ impl Storage {
             .min(self.repair.next_deadline(io, metadata))
             .min(self.notices.next_deadline(metadata))
             .min(self.chunks.next_scrub())
-            .min(if self.decoding.is_empty() { Time::NEVER } else { Time(0) })
             .min(if self.to_compress.is_empty() { Time::NEVER } else { Time(0) })
     }
 
@@ -729,13 +704,8 @@ impl Storage {
 
     /// Called once per event loop iteration. Compresses and scrubs at most one chunk each, because
     /// that blocks the event loop.
-    pub fn finish_iteration(&mut self, io: &mut Io, metadata: &MetadataStore) {
+    pub fn finish_iteration(&mut self, io: &mut Io) {
         self.costly_requests = 0;
-        while let Some(read) = self.decoding.pop() {
-            let part = self.chunks.get(&read.hash, read.range).map(|part| (part, false));
-            self.answer_read(io, metadata, read, part);
-        }
-        self.decoding.end_iteration();
         if let Some((hash, upload_id)) = self.to_compress.pop_front() {
             self.chunks.compress(&hash);
             self.announce_size(io, hash, upload_id);

@@ -3,9 +3,8 @@
 
 use bytes::Bytes;
 use dfs_proto::limits;
-use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, NodeId};
-use dfs_proto::wire::internal::{AddressClaim, CLAIMS_SINCE, ClusterContents};
+use dfs_proto::wire::internal::{AddressClaim, ClusterContents};
 use dfs_proto::wire::message::{Request, Response};
 
 use crate::node::core::Node;
@@ -51,19 +50,6 @@ impl Node {
         self.io.reply(reply_to, Ok(response), Bytes::new());
     }
 
-    /// Handles a `Rejoin` request from a node, which is how older releases claim an address.
-    pub(crate) fn on_older_claim(&mut self, reply_to: ReplyTo, cluster: ClusterId, at: Address) {
-        if self.has_ephemeral_port || [ClusterId(0), self.io.cluster].contains(&cluster) {
-            return self.metadata.fail(&mut self.io, reply_to, Status::Conflict);
-        }
-        self.io.reply_done(reply_to);
-        if self.io.cluster.0 == 0 && self.formation.forms_clusters() {
-            self.join_claimant(at);
-        } else {
-            self.claim_sender.ask_older_node(self.io.now, at);
-        }
-    }
-
     /// Handles a claim or counterclaim.
     pub(crate) fn on_rival(&mut self, claim: AddressClaim) {
         if claim.cluster == self.io.cluster || !is_binding(&claim) {
@@ -100,9 +86,6 @@ impl Node {
     }
 
     fn record_rival(&mut self, claim: AddressClaim) {
-        if claim.is_retired {
-            return;
-        }
         let is_new = self.rival.conflict(self.io.now).is_none();
         if is_new && !yields(&self.own_claim(), &claim) {
             tracing::error!(own = %self.io.cluster, other = %claim.cluster, at = %claim.join_at,
@@ -135,15 +118,8 @@ impl Node {
     }
 
     fn relay(&mut self, to: NodeId, claim: &AddressClaim) {
-        let reported = match &self.leading {
-            Some(leader) => leader.members.contact(to).map(|it| it.load.metadata_report.level),
-            None => self.io.leader_level.and_then(|(node, level)| (node == to).then_some(level)),
-        };
-        let level = reported.unwrap_or_default().max(self.io.map.level);
-        if level.min(self.io.config.level) >= CLAIMS_SINCE {
-            let request = Request::Rival(claim.clone());
-            self.io.request(to, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
-        }
+        let request = Request::Rival(claim.clone());
+        self.io.request(to, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
     }
 
     /// Whether a node that asks to join from `address` may be a restarted member of a conflicting

@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
-use dfs_proto::internal::{BACKLOG_SINCE, avoidable_bytes};
+use dfs_proto::internal::avoidable_bytes;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
 use dfs_proto::wire::internal::pipelining::Pipelined;
-use dfs_proto::wire::internal::relinks::{RELINKED_SINCE, Relinks};
+use dfs_proto::wire::internal::relinks::Relinks;
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
@@ -64,9 +64,12 @@ impl Node {
     /// Applies an entry, dispatches its effects and replies to the peer waiting for it. Returns
     /// false, without changing anything, if the entry cannot be applied.
     pub(crate) fn on_committed(&mut self, index: u64, term: Term, data: &[u8]) -> bool {
-        let Ok(mut entry) = self.metadata.decode(data, self.io.config.level) else {
-            tracing::error!(index, "this release is too old for a log entry; upgrade it");
-            return false;
+        let mut entry = match self.metadata.decode(data, self.io.config.level) {
+            Ok(entry) => entry,
+            Err(reason) => {
+                tracing::error!(index, "this node applies no more changes: a log entry {reason}");
+                return false;
+            }
         };
         let command = &entry.command;
         let namespace = &mut self.metadata.namespace;
@@ -174,14 +177,12 @@ impl Node {
             *directories = leader.changed_directories(namespace, applied, grants);
         }
         let reports_backlog = self.metadata.has_backlog(self.io.now)
-            && self.io.level_of(reply_to.link) >= BACKLOG_SINCE
             && matches!(applied.command, Command::Request { op, .. } if avoidable_bytes(op) > 0);
         if reports_backlog
             && let Ok(Response::OpReply { replied, grants, term, epoch, .. }) = response
         {
             response = Ok(Response::Backlogged { replied, grants, term, epoch });
         } else if let Some(inodes) = relinked
-            && self.io.level_of(reply_to.link).min(self.io.map.level) >= RELINKED_SINCE
             && let Ok(Response::OpReply { replied, directories, grants, term, epoch }) = response
         {
             let relinks = Relinks { inodes, directories, term, epoch };

@@ -7,13 +7,13 @@
 use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, ClusterId, Epoch, NodeId};
 use dfs_proto::wire::message::Failure;
 
 use crate::namespace::{Command, ShutdownStep};
-use crate::node::config::LOGGED_SHUTDOWN_SINCE;
 use crate::node::core::Node;
 use crate::node::io::{NodeOutput, ReplyTo, Stage};
 use crate::node::membership::claims::Rival;
@@ -121,6 +121,7 @@ impl Node {
             return;
         }
         self.advance_formation();
+        self.joining.warn_if_outdated(&self.io);
         self.contact_cluster(status);
         // A draining node sends claims too: it may be waiting for the others to restart.
         if self.io.cluster.0 != 0 && !self.leaving.is_stopping() {
@@ -130,10 +131,7 @@ impl Node {
 
     /// Stops this node if the whole cluster has been released.
     fn check_shutdown(&mut self) {
-        let namespace = &self.metadata.namespace;
-        let leader = self.leading.as_ref().filter(|_| namespace.level() < LOGGED_SHUTDOWN_SINCE);
-        let shutdown =
-            leader.map_or(namespace.shutdown(), |leader| leader.departures.shutdown(namespace));
+        let shutdown = self.metadata.namespace.shutdown();
         if let Some(shutdown) = shutdown.filter(|one| one.step == ShutdownStep::Released) {
             // This node has restarted and joined at the last moment. The next cluster needs it.
             if !shutdown.is_requested && !self.leaving.is_leaving() && self.leading.is_none() {
@@ -197,8 +195,8 @@ impl Node {
     fn check_ready(&mut self) {
         let Stage::CatchingUp { since } = self.io.stage else { return };
         let io = &mut self.io;
-        if io.map.is_forming() {
-            // Clients are served only after all nodes listed in `--peers` have joined.
+        // Clients are served only after all nodes listed in `--peers` have joined.
+        if io.map.is_forming() || io.map.level < Level::OLDEST {
             io.stage = Stage::CatchingUp { since: io.now };
             return;
         }
@@ -332,9 +330,10 @@ impl Node {
         self.metadata.namespace.end_snapshot();
         for (index, term, data) in tail {
             match data {
-                // Ignore the result: without a Raft group, an entry that panics is skipped instead
-                // of halting the node.
-                Some(data) => _ = self.on_committed(index, term, &data),
+                // Without a Raft group, an entry that panics is skipped. One that cannot be decoded
+                // ends the log instead.
+                Some(data) if self.on_committed(index, term, &data) => {}
+                Some(_) => break,
                 // A configuration change of the old cluster. Only advance the index.
                 None => {
                     let map = self.metadata.namespace.map();

@@ -11,6 +11,7 @@ use dfs_proto::wire::message::{
 use crate::node::config::HEARTBEAT_LATE;
 use crate::node::core::Node;
 use crate::node::leader::{Load, has_space_without};
+use crate::node::membership::join::why_outdated;
 use crate::node::membership::recovery::recovery_report;
 
 impl Node {
@@ -51,7 +52,11 @@ impl Node {
                 .filter(|member| conflict.is_some() || !self.has_left_cleanly(member))
                 .map(|member| self.member_report(member, leader))
                 .collect(),
-            why_degraded: self.formation.explain(io.cluster).or_else(|| self.why_degraded()),
+            why_degraded: self
+                .formation
+                .explain(io.cluster)
+                .or_else(|| why_outdated(io))
+                .or_else(|| self.why_degraded()),
             applied: namespace.applied(),
             inodes: usage.inodes,
             sessions: namespace.sessions().len() as u64,
@@ -67,7 +72,7 @@ impl Node {
             repair: self.storage.repair.report(),
             recovery: recovery_report(io, &self.metadata, self.leaderless()),
             metadata: ClusterMetadataReport {
-                level: namespace.level(),
+                level: io.map.level,
                 skipped: self.metadata.checkpoints.skipped,
                 differ: self.metadata.checkpoints.has_no_majority,
                 is_data_node: self.is_ready() && self.metadata.data_node.is_some(),

@@ -17,6 +17,7 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
+use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Lane, LinkId, ProcessKind};
 use dfs_proto::status::Status;
@@ -26,8 +27,7 @@ use dfs_proto::wire::activity::Operation;
 use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::internal::CompressedUpload;
 use dfs_proto::wire::internal::access_times::RenewAfter;
-use dfs_proto::wire::internal::saves::SAVES_SINCE;
-use dfs_proto::wire::message::{Body, Notice, RaftKind, Relay, Request, Response};
+use dfs_proto::wire::message::{Body, Notice, RaftKind, Request, Response};
 use dfs_proto::wire::namespace::Query;
 
 use super::fsck::check_chunks;
@@ -63,9 +63,6 @@ impl Node {
                     self.on_client_request(reply_to, session, peer.cluster, request, frame.payload)
                 }
                 ProcessKind::Node => {
-                    if let Request::Rejoin { old_cluster, join_at } = request {
-                        return self.on_older_claim(reply_to, old_cluster, join_at);
-                    }
                     if let Request::Claim(claim) = request {
                         return self.on_claim(reply_to, claim);
                     }
@@ -116,18 +113,11 @@ impl Node {
             Request::Map { known } => {
                 Response::Map((self.io.map.epoch > known).then(|| self.io.map.clone()))
             }
-            Request::Status => {
-                let mut report = self.report();
-                // Older clients know nothing of saves, and would call this cluster healthy.
-                if self.is_restoring() && self.io.level_of(reply_to.link) < SAVES_SINCE {
-                    report.why_degraded = Some(Status::Restoring.to_string());
-                }
-                Response::Status(Box::new(report))
-            }
+            Request::Status => Response::Status(Box::new(self.report())),
             Request::Survey => {
                 let cluster = self.io.cluster;
                 let state = self.formation.cluster_state(cluster);
-                match self.saver.is_some() && self.io.level_of(reply_to.link) >= SAVES_SINCE {
+                match self.saver.is_some() {
                     true => Response::SurveyedSaver { cluster, state },
                     false => Response::Surveyed { cluster, state },
                 }
@@ -578,7 +568,7 @@ impl Node {
             return self.fail(reply_to, Status::NotLeader);
         };
         let map: &ClusterMap = self.metadata.namespace.map();
-        let listed = member.clone().with_default_zone(map.level);
+        let listed = member.clone().with_default_zone();
         let is_member = map.member(node).is_some_and(|known| {
             known.state != MemberState::Dead && *known == (Member { state: known.state, ..listed })
         });
@@ -650,8 +640,10 @@ impl Node {
             Ok(_) if leader.departures.is_released(node) => self.fail(reply_to, Status::Busy),
             // The joining node's protocol level is too low to decode the cluster's log entries.
             Ok(_) if self.io.level_of(reply_to.link) < self.metadata.namespace.level() => {
-                tracing::warn!(%node, %address, "a node cannot join because its release is too \
-                    old for this cluster; upgrade it");
+                let levels = [self.io.level_of(reply_to.link), self.metadata.namespace.level()];
+                let [level, needed] = levels.map(Level::number);
+                tracing::warn!(%node, %address, level, needed, "a node cannot join because its \
+                    release is too old for this cluster; upgrade it");
                 leader.members.too_old = Some(address.clone());
                 self.fail(reply_to, Status::WrongVersion);
             }
@@ -688,11 +680,9 @@ impl Node {
             Notice::Raft(message) => {
                 let Some(group) = &mut self.metadata.group else { return };
                 let is_from_leader = matches!(message.kind, RaftKind::Append | RaftKind::Heartbeat);
-                let is_relayed = message.relay == Relay::Passed;
                 match group.receive(now, from, message) {
-                    Ok(()) if is_relayed => group.on_leader_heard(self.metadata.namespace.level()),
                     Ok(()) if is_from_leader && group.leader() == Some(from) => {
-                        group.on_leader_heard(self.metadata.namespace.level());
+                        group.on_leader_heard();
                         self.watch.last_contact = now;
                         if std::mem::replace(&mut self.io.leader_link, link) != link {
                             self.io.leader_level = link.map(|link| (from, self.io.level_of(link)));
@@ -724,6 +714,10 @@ impl Node {
 
     fn on_snapshot_slice(&mut self, from: NodeId, slice: Slice, payload: &[u8]) {
         if self.leading.is_some() || self.metadata.group.is_none() || !self.io.map.is_live(from) {
+            return;
+        }
+        // The leader tries again, and may have raised the level by then.
+        if slice.level < Level::OLDEST {
             return;
         }
         let Node { io, metadata, storage, snapshots, .. } = self;

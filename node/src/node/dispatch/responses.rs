@@ -31,7 +31,12 @@ impl Node {
             PeersOutput::NoticeReceived { from, notice, payload } => {
                 self.on_notice(from, None, notice, payload)
             }
-            PeersOutput::NodeFound { address, node } => self.on_node_found(&address, node),
+            PeersOutput::NodeFound { address, node, level } => {
+                if let Some(level) = level {
+                    self.formation.on_node_found(&address, level);
+                }
+                self.on_node_found(&address, node)
+            }
         }
     }
 
@@ -182,9 +187,6 @@ impl Node {
                 }
             }
             Purpose::FetchMap | Purpose::Overview | Purpose::Ignored => {}
-            Purpose::SaverReport if failure.status == Status::NotSupported => {
-                self.saver.iter_mut().for_each(|saver| saver.on_old_leader())
-            }
             Purpose::SaverReport | Purpose::IsSaver => {}
             Purpose::CheckAddress { reply_to, member } => {
                 self.on_address_checked(reply_to, *member, Err(failure.status))

@@ -15,17 +15,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
-use dfs_proto::wire::internal::journal::JOURNALED_XATTRS_SINCE;
 use dfs_proto::wire::internal::pipelining::{Dependency, Pipelined};
 use dfs_proto::wire::internal::{DATA_DELEGATION, Freshness};
 use dfs_proto::wire::message::{Recall, Response};
-use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, SyncStage};
+use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
 
 use super::IfDelegated;
 use super::clients::locks::LockQueues;
@@ -47,10 +45,6 @@ use crate::node::io::{Io, ReplyTo};
 use crate::node::replication::store::MetadataStore;
 use crate::raft::Settings;
 
-/// Mounts below this protocol level assume that a write-delegated file is open nowhere else. They
-/// get no write delegation on a file that another session has open, because they would drop the
-/// data of an unlinked file, or overwrite other clients' writes with a whole mapped page.
-const KNOWS_OPEN_FILES: Level = Level::new(14);
 /// Sessions renew their lease every second, so a session that is silent for this long has probably
 /// died.
 const SILENT_AFTER: Duration = limits::SESSION_RENEW_INTERVAL.saturating_mul(2);
@@ -235,7 +229,6 @@ impl Admission {
         }
         let Some(pending) = self.caching.queue.op(id) else { return Decision::Wait };
         let Some(Command::Request { op, .. }) = &pending.command else { return Decision::Wait };
-        let level = io.level_of(pending.reply_to.link);
         // Compute the lock set: the directory entries and inodes that the operation needs. Do so
         // again if the previous lock set was read-only, as for a create that found an existing
         // file. Another session may have removed that file meanwhile, in which case the create
@@ -262,11 +255,7 @@ impl Admission {
             // set. The queue tracks one pending request per inode, so registering would displace
             // the request of the session that is about to get the delegation. Conflicting
             // operations would then not wait for that session.
-            let is_refused = |ino: &InodeId| {
-                self.is_in_use(io, namespace, id.session, *ino)
-                    || level < KNOWS_OPEN_FILES
-                        && self.open_files.is_open_elsewhere(id.session, *ino)
-            };
+            let is_refused = |ino: &InodeId| self.is_in_use(io, namespace, id.session, *ino);
             if lock_set.acquires.iter().any(is_refused) {
                 return Decision::DenyDelegation;
             }
@@ -441,30 +430,14 @@ impl Admission {
     /// inside the target of a subtree operation, or if an operation is waiting for the directory's
     /// quota.
     fn withhold_write_delegation(&self, io: &Io, namespace: &Namespace, command: &mut Command) {
-        if let Command::Request { session, op, .. } = command
-            && let Op::Create { parent, kind, acquire_write, .. } = op
+        if let Command::Request { op, .. } = command
+            && let Op::Create { parent, acquire_write, .. } = op
             && *acquire_write
         {
             *acquire_write = !self.is_in_busy_subtree(io, namespace, *parent)
                 && !self.is_quota_awaited(namespace, *parent)
-                && !self.uncounted.denies_delegation(namespace, *parent)
-                && (*kind != NewKind::Directory
-                    || !self.may_ignore_default_acl(io, namespace, *session, *parent));
+                && !self.uncounted.denies_delegation(namespace, *parent);
         }
-    }
-
-    /// Whether the session's client is too old to apply a default ACL, and the directory has one or
-    /// may be getting one.
-    fn may_ignore_default_acl(
-        &self,
-        io: &Io,
-        namespace: &Namespace,
-        session: SessionId,
-        directory: InodeId,
-    ) -> bool {
-        io.session_level(session) < JOURNALED_XATTRS_SINCE
-            && (namespace.has_default_acl(directory)
-                || self.caching.queue.is_setting_default_acl(directory))
     }
 
     /// Called when a log entry has completed part of an operation. Requeues the operation for the
@@ -518,7 +491,6 @@ impl Admission {
             || self.caching.awaits_searcher(io.now, session, ino)
             || self.is_in_busy_subtree(io, namespace, ino)
             || !namespace.quota_allows_delegation(session, ino)
-            || self.may_ignore_default_acl(io, namespace, session, ino)
             || self.is_quota_awaited(namespace, ino)
             || self.uncounted.denies_delegation(namespace, ino)
             || self.caching.reaping.denies_delegation(namespace, ino)
@@ -824,8 +796,9 @@ impl Admission {
                 let known = self.space_holders.request(io.now, namespace, *index);
                 Ok(known.map_or(QueryReply::Done, QueryReply::Breakdown))
             }
-            Query::MountsAtRisk => mount_risks::list(io, namespace, &self.caching.leases)
-                .map(|mounts| QueryReply::MountsAtRisk(mounts)),
+            Query::MountsAtRisk => {
+                Ok(QueryReply::MountsAtRisk(mount_risks::list(io, namespace, &self.caching.leases)))
+            }
             Query::Sync(_) | Query::AwaitSilentWriters(_) => Ok(QueryReply::Done),
             Query::TestLock { ino, kind, key, range, mode } => {
                 let owner = LockOwner { kind: *kind, session, key: *key };

@@ -28,7 +28,7 @@ use dfs_proto::types::{Address, Attributes, Delegation, Epoch, InodeId, NodeId, 
 use dfs_proto::wire::activity::Waiting;
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::internal::MemoryPressure;
-use dfs_proto::wire::internal::access_times::{ACCESS_TIMES_SINCE, RenewAfter, RenewedLease};
+use dfs_proto::wire::internal::access_times::{RenewAfter, RenewedLease};
 use dfs_proto::wire::internal::pipelining::Pipelined;
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
@@ -251,7 +251,6 @@ impl Leader {
         findings.quarantined =
             quarantined().take(QUARANTINED_REPORTED_MAX).map(ToString::to_string).collect();
         findings.quarantined_count = quarantined().count() as u64;
-        findings.old_mounts = self.roster.old_mounts(&metadata.namespace);
         let contention = &self.admission.caching.queue.recalls.contention;
         findings.contended = contention.report(io.now, &metadata.namespace);
         findings.refuses_writes = self.refusals.is_full(io.now, &metadata.namespace);
@@ -490,8 +489,7 @@ impl Leader {
         }
         let time = metadata.cluster_time(io);
         let delegations_max = self.delegations_max();
-        if io.level_of(link) >= ACCESS_TIMES_SINCE
-            && metadata.namespace.session(renewal.session).is_some_and(|record| record.is_caching)
+        if metadata.namespace.session(renewal.session).is_some_and(|record| record.is_caching)
             && let Some(updates) = metadata.namespace.access_updates(known_updates)
         {
             let lease = RenewedLease { term, epoch, time, era, delegations_max };

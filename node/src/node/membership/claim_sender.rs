@@ -2,26 +2,23 @@
 //! member: those in the cluster map, and the *seeds* from each member's `--peers` or `--join`.
 //!
 //! Claims have their own connections, whose handshakes omit the cluster ID, because a node of
-//! another cluster would reject it. Each exchange starts with `Identify`, which all releases
-//! support. An older node then gets a `Rejoin` request, which it obeys only if it was started with
-//! `--bootstrap`, and its status report stands in for a counterclaim.
+//! another cluster would reject it. Each exchange starts with `Identify`, since the node may be a
+//! member after all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{Member, MemberState};
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Lane, LinkAction, LinkEvent, LinkId, ProcessKind};
 use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId};
-use dfs_proto::wire::internal::{AddressClaim, CLAIMS_SINCE, FORMER_CLAIMS_SINCE};
+use dfs_proto::wire::internal::AddressClaim;
 use dfs_proto::wire::message::{Request, Response};
 
-use super::claims::{claim_from_report, is_binding};
 use super::leader_watch::LeaderWatch;
 use crate::node::io::{Io, NodeOutput};
 use crate::node::replication::store::MetadataStore;
@@ -47,8 +44,6 @@ struct Target {
 
 pub(crate) struct ClaimSender {
     links: Peers,
-    /// The protocol level of each open link.
-    levels: BTreeMap<LinkId, Level>,
     pending: BTreeMap<Ticket, Target>,
     /// The member that last responded at each seed, which may advertise a different address.
     seed_members: BTreeMap<Address, NodeId>,
@@ -64,7 +59,6 @@ impl ClaimSender {
         links.set_level(io.config.level);
         ClaimSender {
             links,
-            levels: BTreeMap::new(),
             pending: BTreeMap::new(),
             seed_members: BTreeMap::new(),
             seeds_due: io.now + SEED_INTERVAL,
@@ -193,11 +187,6 @@ fn missing_members<'a>(
 
 /// Exchanging claims.
 impl ClaimSender {
-    /// Fetches the claim of a node whose release predates claims.
-    pub fn ask_older_node(&mut self, now: Time, address: Address) {
-        self.request(now, Target { address, is_retired: false }, Request::Status);
-    }
-
     fn request(&mut self, now: Time, target: Target, request: Request) {
         if self.pending.len() >= limits::NODES_MAX {
             return;
@@ -218,42 +207,21 @@ impl ClaimSender {
         | LinkEvent::Received { link, .. }
         | LinkEvent::Down { link, .. }) = &mut event;
         link.0 &= !CLAIM_LINK;
-        let link = *link;
-        match &event {
-            LinkEvent::Up { peer, .. } => {
-                self.levels.entry(link).and_modify(|level| *level = peer.level.min(*level));
-            }
-            LinkEvent::Down { .. } => _ = self.levels.remove(&link),
-            LinkEvent::Received { .. } => {}
-        }
         self.links.on_event(io.now, event);
         let (target, response) = self.poll_response()?;
-        let level = self.levels.get(&link).copied().unwrap_or_default();
         match response {
             Response::Identity { cluster, node, .. } if cluster == io.cluster => {
                 let is_seed = io.config.seeds().any(|seed| *seed == target.address);
                 self.seed_members.extend(is_seed.then_some((target.address, node)));
             }
-            Response::Identity { .. } if target.is_retired && level >= FORMER_CLAIMS_SINCE => {
+            Response::Identity { .. } if target.is_retired => {
                 let request = Request::ClaimFormer { claim: own, addresses: known_addresses(io) };
                 self.request(io.now, target, request);
             }
-            Response::Identity { .. } if level >= CLAIMS_SINCE => {
+            Response::Identity { .. } => {
                 self.request(io.now, target, Request::Claim(own));
             }
-            Response::Identity { .. } => {
-                if is_binding(&own) {
-                    let rejoin = Request::Rejoin { old_cluster: own.cluster, join_at: own.join_at };
-                    self.request(io.now, target.clone(), rejoin);
-                }
-                self.request(io.now, target, Request::Status);
-            }
             Response::Counterclaim(claim) => return Some(claim),
-            // A newer node sends claims itself. It may dial an address that it does not claim, for
-            // example that of a retired voter.
-            Response::Status(report) if level < CLAIMS_SINCE => {
-                return Some(claim_from_report(target.address, &report));
-            }
             _ => {}
         }
         None
@@ -297,13 +265,6 @@ impl ClaimSender {
         let response = self.poll_response();
         debug_assert!(response.is_none(), "responses are handled as they arrive");
         while let Some(mut action) = self.links.poll_action() {
-            match &action {
-                LinkAction::Connect { link, hello, .. } => {
-                    _ = self.levels.insert(*link, hello.level)
-                }
-                LinkAction::Close { link } => _ = self.levels.remove(link),
-                LinkAction::Send { .. } => {}
-            }
             let (LinkAction::Connect { link, .. }
             | LinkAction::Send { link, .. }
             | LinkAction::Close { link }) = &mut action;

@@ -23,9 +23,8 @@ use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
-use dfs_proto::types::{Address, Epoch};
+use dfs_proto::types::Epoch;
 use dfs_proto::wire::internal::{AddressClaim, ClusterContents};
-use dfs_proto::wire::message::StatusReport;
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, LogEntry};
@@ -58,20 +57,7 @@ pub(crate) fn own_claim(
         contents: contents(has_files, namespace.sessions().len() > 0),
         is_serving,
         can_yield: metadata.has_namespace(io) || !is_serving,
-        is_retired: false,
-    }
-}
-
-/// Describes the cluster of the node at `address`, whose release predates claims.
-pub(crate) fn claim_from_report(address: Address, report: &StatusReport) -> AddressClaim {
-    AddressClaim {
-        cluster: report.cluster,
-        join_at: address,
-        epoch: report.epoch,
-        contents: contents(report.inodes > 1, report.sessions > 0),
-        is_serving: report.leader.is_some(),
-        can_yield: false,
-        is_retired: false,
+        unused: false,
     }
 }
 
@@ -86,14 +72,14 @@ fn contents(has_files: bool, has_sessions: bool) -> ClusterContents {
 /// Whether the log holds a client's change that the leader may already have acknowledged.
 fn has_unapplied_requests(io: &Io, metadata: &MetadataStore) -> bool {
     let tail = metadata.group.iter().flat_map(|group| group.tail());
-    tail.filter_map(|(_, _, data)| LogEntry::decode(&data?, io.config.level).ok())
-        .any(|entry| matches!(entry.command, Command::Request { .. }))
+    tail.filter_map(|(_, _, data)| Some(LogEntry::decode(&data?, io.config.level).ok()))
+        .any(|entry| entry.is_none_or(|entry| matches!(entry.command, Command::Request { .. })))
 }
 
 /// Whether the claim counts. An empty cluster that has lost its quorum is not worth waiting for.
 pub(crate) fn is_binding(claim: &AddressClaim) -> bool {
     let is_worth_it = claim.is_serving || claim.contents == ClusterContents::Files;
-    claim.cluster.0 != 0 && is_worth_it && !claim.is_retired
+    claim.cluster.0 != 0 && is_worth_it
 }
 
 /// Whether the node that made the claim `own` leaves its cluster for `other`.
@@ -147,6 +133,7 @@ impl Rival {
 
 #[cfg(test)]
 mod tests {
+    use dfs_proto::types::Address;
     use dfs_proto::types::ClusterId;
 
     use super::*;
@@ -159,7 +146,7 @@ mod tests {
             contents: contents(bits & 2 != 0, bits & 4 != 0),
             is_serving: bits & 8 != 0,
             can_yield: true,
-            is_retired: false,
+            unused: false,
         })
     }
 

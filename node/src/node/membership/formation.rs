@@ -25,6 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -67,12 +68,18 @@ pub(crate) enum SurveyReply {
     },
     /// The node belongs to a different cluster. The failed handshake reveals nothing more.
     OtherCluster,
+    /// The node's release is too old or too new.
+    OtherRelease,
     Unreachable,
 }
 
 impl From<Status> for SurveyReply {
     fn from(failure: Status) -> Self {
-        if failure == Status::WrongCluster { Self::OtherCluster } else { Self::Unreachable }
+        match failure {
+            Status::WrongCluster => Self::OtherCluster,
+            Status::WrongVersion => Self::OtherRelease,
+            _ => Self::Unreachable,
+        }
     }
 }
 
@@ -111,6 +118,8 @@ pub(crate) struct Formation {
     own_address: Address,
     /// The listed addresses, including this node's; empty with `--join`.
     peers: BTreeSet<Address>,
+    /// The protocol levels of the other listed nodes, from their latest handshakes.
+    levels: BTreeMap<Address, Level>,
     own_cluster: OwnCluster,
     /// Whether this incarnation bootstrapped its cluster.
     pub has_bootstrapped: bool,
@@ -146,6 +155,7 @@ impl Formation {
         Formation {
             own_address: own_address.clone(),
             peers,
+            levels: BTreeMap::new(),
             own_cluster: OwnCluster::None,
             has_bootstrapped: false,
             formed_index: 0,
@@ -171,27 +181,40 @@ impl Formation {
 
     /// Called when the cluster of the node at `member` claims this node's address.
     pub fn on_claim(&mut self, now: Time, member: &Address) {
+        let reason = format!(
+            "rejoining this node's previous cluster, which still runs at {member}; if this \
+             persists, run `dfs status` there"
+        );
+        self.stand_back(now, reason);
+    }
+
+    /// Called when a node has connected whose release is too old to be understood. It may have come
+    /// to claim this node's address.
+    pub fn on_outdated_node(&mut self, now: Time, peer: &str, level: Level) {
+        let reason = format!("the node at {peer}, which expects one here, {}", Unsupported(level));
+        self.stand_back(now, reason);
+    }
+
+    /// Forms no cluster for a while, because another one may be running.
+    fn stand_back(&mut self, now: Time, reason: String) {
         let is_first = self.claimed_until.replace(now + CLAIM_VALID).is_none();
         (self.round, self.free_before) = (None, None);
         if is_first || now.since(self.logged_at) >= LOG_INTERVAL {
-            let reason = format!(
-                "rejoining this node's previous cluster, which still runs at {member}; if this \
-                 persists, run `dfs status` there"
-            );
             self.log_reason(now, reason);
         }
     }
 
-    /// Called when a node on `host` dialed an earlier incarnation of this one, which is all that
-    /// some older releases do. Returns an address to ask at, assuming that the port is the same.
-    pub fn on_stale_dial(&mut self, io: &Io, host: String) -> Option<Address> {
-        let Address::Tcp { port, .. } = self.own_address else { return None };
-        if io.cluster.0 != 0 || !self.forms_clusters() {
-            return None;
+    /// Called after a handshake with the node at `address`.
+    pub fn on_node_found(&mut self, address: &Address, level: Level) {
+        if self.peers.contains(address) {
+            self.levels.insert(address.clone(), level);
         }
-        // Unlike a claim, a dial may be a replay, so it must not delay formation forever.
-        self.claim_wait = CLAIM_VALID;
-        Some(Address::Tcp { host, port })
+    }
+
+    /// The level for a cluster that this node has founded: the lowest among the listed nodes, which
+    /// have all answered its survey. Without a list, any supported release may come to join.
+    pub fn founding_level(&self, own: Level) -> Level {
+        self.levels.values().min().map_or(Level::OLDEST, |lowest| own.min(*lowest))
     }
 
     /// Extends the timeouts by the time for which this process was paused.
@@ -440,6 +463,11 @@ impl Formation {
         let before = self.free_before.take();
         let mut free = BTreeMap::new();
         for (address, reply) in &round.replies {
+            if *reply == SurveyReply::OtherRelease {
+                return Verdict::Wait(format!(
+                    "{address} runs a release that cannot work with this one"
+                ));
+            }
             let SurveyReply::State { node, state, .. } = reply else { continue };
             match state {
                 ClusterState::None { peers } if peers.iter().eq(&self.peers) => {
@@ -626,6 +654,7 @@ mod tests {
             ),
             (state(30, 0, ClusterState::None { peers: Vec::new() }), "without --peers"),
             (SurveyReply::OtherCluster, "waiting"),
+            (SurveyReply::OtherRelease, "n:3 runs a release that cannot"),
         ];
         for (other, why) in others {
             let mut formation = lowest_node();

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::MemberState;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -148,7 +149,7 @@ impl Joining {
     }
 
     /// Called when this node leaves an empty cluster for a claimant. That cluster may keep running,
-    /// on older releases for example, and the other candidates would lead back to it.
+    /// and the other candidates would lead back to it.
     pub fn on_yield(&mut self, now: Time) {
         (self.leader, self.claimant) = (None, None);
         self.claims_from = now;
@@ -161,6 +162,16 @@ impl Joining {
             self.warned = Some(now);
             tracing::warn!(address = %own, "another node responds at this node's address; \
                 use --advertise to set an address that reaches this node");
+        }
+    }
+
+    /// Called periodically. A cluster of the previous release may be below its level. This node
+    /// joins nevertheless, because a new cluster rises only once all listed nodes have, but it can
+    /// neither fetch the namespace nor serve until then.
+    pub fn warn_if_outdated(&mut self, io: &Io) {
+        if let Some(reason) = why_outdated(io).filter(|_| io.now >= self.log_failures_at) {
+            self.log_failures_at = io.now + WARN_INTERVAL;
+            tracing::warn!("{reason}");
         }
     }
 
@@ -247,6 +258,17 @@ impl Joining {
         self.cursor = next.last().copied().cloned();
         next.into_iter().cloned().collect()
     }
+}
+
+/// Explains why this node cannot serve, if the cluster's level is too low.
+pub(crate) fn why_outdated(io: &Io) -> Option<String> {
+    (io.map.level < Level::OLDEST).then(|| {
+        format!(
+            "the cluster {}. A new cluster rises by itself once all its nodes have joined; if it \
+             does not, upgrade the node that has founded it, which is the first of --peers",
+            Unsupported(io.map.level)
+        )
+    })
 }
 
 /// The addresses of the other members.

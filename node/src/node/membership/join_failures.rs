@@ -17,15 +17,12 @@ pub fn explain<'a>(
             (Status::Disconnected, Some(error)) => {
                 format!("{error}; is a node running there, and is the address right?")
             }
-            // A node without a secret, which belongs to another user.
-            (Status::SecretMissing, Some(error)) => error.into(),
+            // A node of another user, or of a release that does not work with this one.
+            (Status::SecretMissing | Status::WrongVersion, Some(error)) => error.into(),
             (Status::TimedOut, _) => {
                 "no response; is the machine up, and is the port open in its firewall?".into()
             }
             (Status::Malformed, _) => "not a dfs node; is the address right?".into(),
-            (Status::WrongVersion, _) => {
-                "another version of dfs runs there; install the same one on all machines".into()
-            }
             (Status::NotMember, _) => {
                 "it is also waiting for a cluster; start one of the nodes with --bootstrap".into()
             }
@@ -55,13 +52,16 @@ mod tests {
             (2, Status::TimedOut, "n:2: no response; is the machine up"),
             (3, Status::WrongSecret, "n:3: the secret is wrong or outdated; copy the file"),
             (4, Status::SecretMissing, "n:4: the cluster requires a secret; pass it"),
-            (5, Status::WrongVersion, "n:5: another version of dfs"),
+            (5, Status::WrongVersion, "n:5: it has protocol level 30"),
             (6, Status::Unavailable, "n:6: its leader cannot reach this node at n:9;"),
             (7, Status::SecretMissing, "n:7: it serves only its own user"),
         ];
         let statuses = failures.iter().map(|&(port, status, _)| (address(port), status)).collect();
-        let errors =
-            [(address(1), "connection refused"), (address(7), "it serves only its own user")];
+        let errors = [
+            (address(1), "connection refused"),
+            (address(5), "it has protocol level 30"),
+            (address(7), "it serves only its own user"),
+        ];
         let errors = BTreeMap::from(errors);
         let text = explain(&address(9), &statuses, |address| errors.get(address).copied());
         for ((_, _, expected), part) in failures.iter().zip(text.split(" | ")) {

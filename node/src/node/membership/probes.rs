@@ -20,7 +20,6 @@ use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Epoch, NodeId};
-use dfs_proto::wire::message::PROBES_SINCE;
 
 use crate::node::io::{Io, Stage};
 
@@ -154,7 +153,7 @@ impl Probes {
     /// Sends the probes that are due. Returns the members that have just been found slow.
     pub fn advance(&mut self, io: &mut Io, leader: Option<NodeId>) -> Vec<NodeId> {
         let mut slow = Vec::new();
-        if io.stage != Stage::Serving || io.map.level < PROBES_SINCE {
+        if io.stage != Stage::Serving {
             *self = Probes::default();
             return slow;
         }

@@ -6,7 +6,6 @@
 //! when the leader orders all nodes to skip the entry, or sends it a Raft snapshot. The leader's
 //! `divergence` module makes that decision.
 
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::message::{Checkpoint, MetadataDirective, MetadataReport};
@@ -16,10 +15,6 @@ use super::store::MetadataStore;
 use crate::namespace::LogEntry;
 use crate::node::io::Io;
 use crate::raft::Output;
-
-/// The first protocol level at which all members support halting. Below it, a panic terminates the
-/// node.
-pub(super) const HALTING_SINCE: Level = Level::new(13);
 
 impl MetadataStore {
     /// Applies an entry. Returns `None` if it caused a panic and was rolled back.
@@ -36,7 +31,6 @@ impl MetadataStore {
         self.checkpoints.unskipped_since.get_or_insert(index);
         let result = match self.namespace.try_apply(index, entry, permits_faults) {
             Ok(result) => result,
-            Err(panic) if !may_skip && self.namespace.level() < HALTING_SINCE => panic!("{panic}"),
             Err(_) => {
                 self.namespace.quarantine.on_panic(&entry.command);
                 self.checkpoints.unskipped_since = Some(index + 1);

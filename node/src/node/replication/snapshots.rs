@@ -24,7 +24,6 @@ use dfs_proto::types::{NodeId, Term};
 use dfs_proto::wire::codec;
 use dfs_proto::wire::message::Notice;
 
-use super::divergence::HALTING_SINCE;
 use super::store::MetadataStore;
 use crate::namespace::{Discarded, Namespace, SnapshotLoader, SpaceLimits};
 use crate::node::io::Io;
@@ -279,7 +278,7 @@ impl SnapshotTransfers {
             incoming.id == slice.id && incoming.loader.bytes() > free.max(ALWAYS_FITS_BYTES)
         };
         // A vote-only node has no memory limit.
-        let has_limit = io.config.memory > 0 && slice.level >= HALTING_SINCE;
+        let has_limit = io.config.memory > 0;
         if !has_limit
             || !metadata.has_namespace(io)
             || !self.incoming.as_ref().is_some_and(is_too_large)
@@ -479,7 +478,7 @@ mod tests {
 
     #[test]
     fn leader_change_drops_partial_snapshot() {
-        let incoming = Some(incoming(SnapshotLoader::new(Level::FIRST)));
+        let incoming = Some(incoming(SnapshotLoader::new(Level::OLDEST)));
         let mut transfers = SnapshotTransfers { incoming, ..SnapshotTransfers::default() };
         transfers.on_new_leader(NodeId(1));
         assert!(transfers.incoming.is_some(), "a snapshot from the new leader must be kept");
@@ -489,7 +488,7 @@ mod tests {
 
     #[test]
     fn data_node_drops_stalled_snapshot() {
-        let incoming = Some(incoming(SnapshotLoader::new(Level::FIRST)));
+        let incoming = Some(incoming(SnapshotLoader::new(Level::OLDEST)));
         let mut transfers = SnapshotTransfers { incoming, ..SnapshotTransfers::default() };
         transfers.on_demoted(Time(1));
         assert!(transfers.incoming.is_some());
@@ -501,10 +500,16 @@ mod tests {
     fn stale_slice_does_not_abort_transfer() {
         let mut io = io();
         let mut metadata = MetadataStore::new(io.now);
-        let incoming = Some(incoming(SnapshotLoader::new(Level::FIRST)));
+        let incoming = Some(incoming(SnapshotLoader::new(Level::OLDEST)));
         let mut transfers = SnapshotTransfers { incoming, ..SnapshotTransfers::default() };
-        let late =
-            Slice { id: 4, index: 1, term: Term(1), sequence: 7, last: false, level: Level::FIRST };
+        let late = Slice {
+            id: 4,
+            index: 1,
+            term: Term(1),
+            sequence: 7,
+            last: false,
+            level: Level::OLDEST,
+        };
         let received = transfers.receive(&mut io, &mut metadata, NodeId(2), late, &[]);
         assert_eq!(received.err(), Some(Status::Conflict));
         assert!(transfers.incoming.is_some());
@@ -524,11 +529,11 @@ mod tests {
             namespace.continue_as_new_cluster(io.cluster, io.member(), Epoch(epoch));
             namespace.begin_snapshot();
             let (bytes, last) = namespace.next_snapshot_slice(1 << 20).unwrap();
-            let mut loader = SnapshotLoader::new(Level::FIRST);
+            let mut loader = SnapshotLoader::new(Level::OLDEST);
             loader.push(&bytes).unwrap();
             let index = namespace.applied();
             let term = Term(1);
-            let slice = Slice { id: 5, index, term, sequence: 1, last, level: Level::FIRST };
+            let slice = Slice { id: 5, index, term, sequence: 1, last, level: Level::OLDEST };
             assert_eq!(install(&mut io, &mut metadata, slice, incoming(loader)), Err(status));
         }
     }

@@ -12,14 +12,13 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{NodeId, RequestNumber, SessionId, Term, Timestamp};
 use dfs_proto::wire::codec;
-use dfs_proto::wire::internal::open_paths::OPEN_PATHS_SINCE;
 use dfs_proto::wire::message::{Failure, MembershipInfo, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
 
 use super::checkpoints::Checkpoints;
 use super::clock::ClusterClock;
 use super::tasks::{LeaderTask, LeaderTasks};
-use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits};
+use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits, Undecodable};
 use crate::node::config::InjectedBug;
 use crate::node::io::{Io, NodeOutput, ReplyTo};
 use crate::raft::RaftGroup;
@@ -210,10 +209,6 @@ impl MetadataStore {
             Command::Raise(raise) => raise.level,
             _ => self.namespace.level(),
         };
-        self.propose_at(io, command, level)
-    }
-
-    fn propose_at(&mut self, io: &Io, command: Command, level: Level) -> Result<(), Status> {
         let mut entry = LogEntry { time: self.cluster_time(io), command, level };
         let group = self.group.as_mut().ok_or(Status::NotMember)?;
         if group.is_leader() && !group.is_halted() {
@@ -235,7 +230,7 @@ impl MetadataStore {
     }
 
     /// Decodes a committed entry, or takes it from the cache. Fails like [`LogEntry::decode`].
-    pub fn decode(&mut self, data: &[u8], own_level: Level) -> Result<LogEntry, Status> {
+    pub fn decode(&mut self, data: &[u8], own_level: Level) -> Result<LogEntry, Undecodable> {
         self.unapplied_bytes = self.unapplied_bytes.saturating_sub(data.len());
         self.queued_bytes = self.queued_bytes.saturating_sub(data.len());
         // Comparing addresses is safe, because the cache keeps its buffers alive.
@@ -303,13 +298,7 @@ impl MetadataStore {
         }
         let is_answered_early =
             io.has_injected_bug(InjectedBug::AckBeforeCommit) && is_removal(&command);
-        let mut level = self.namespace.level();
-        if let Command::Request { op: Op::AcquireWrite { .. } | Op::AcquireWrites(_), .. } = command
-            && io.level_of(reply_to.link) < OPEN_PATHS_SINCE
-        {
-            level = level.min(Level::new(OPEN_PATHS_SINCE.number() - 1));
-        }
-        match self.propose_at(io, command, level) {
+        match self.propose(io, command) {
             Ok(()) if is_answered_early => self.reply_to_op(io, reply_to, OpReply::Done),
             Ok(()) => _ = key.map(|key| self.replies.insert(key, reply_to)),
             Err(status) => {

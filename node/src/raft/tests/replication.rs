@@ -1,4 +1,4 @@
-//! Tests of log replication through snapshots, learner batches and relaying followers.
+//! Tests of log replication through snapshots and learner batches.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use dfs_proto::limits;
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
-use dfs_proto::wire::message::{RaftKind, RaftMessage, Relay};
+use dfs_proto::wire::message::{RaftKind, RaftMessage};
 
 use super::scenarios::message;
 use super::{Event, MS, Output, RaftGroup, Settings, Start, World};
@@ -224,27 +224,6 @@ fn lost_batch_is_resent() {
     world.run(world.now + Duration::from_secs(1));
     let last = world.group(leader).last_index();
     assert!(world.members.values().all(|member| member.group.last_index() == last));
-}
-
-#[test]
-fn relays_for_older_leaders() {
-    let (mut world, leader) = eight_members(14);
-    let learner = *world.group(leader).configuration().learners.first().unwrap();
-    let others = || vec![learner];
-    for relay in [Relay::To(others()), Relay::Later(others()), Relay::Gathered] {
-        let now = world.now;
-        let group = world.group(leader);
-        group.propose(now, Bytes::from_static(b"entry")).unwrap();
-        let (voter, append) = std::iter::from_fn(|| group.poll_message()).last().unwrap();
-        let is_gathered = matches!(relay, Relay::Gathered);
-        let (from, to) = if is_gathered { (voter, learner) } else { (leader, voter) };
-        let message = RaftMessage { relay, ..append };
-        world.deliver(Event::Message { from, to, message });
-        assert_eq!(world.group(to).silence(now).is_zero(), !is_gathered);
-        world.run(now + BATCH_INTERVAL / 5);
-        let group = world.group(leader);
-        assert!(group.has_entry(learner, group.last_index()));
-    }
 }
 
 /// Tests the boundary of `batching::BYTES_MAX`.

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use crate::raft::leader_lease::PROMISE_PERCENT;
 use bytes::Bytes;
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -473,15 +473,12 @@ fn heartbeat_after_pause_restarts_election_timeout() {
     let (mut world, [leader, follower, candidate]) = three_voters(13);
     let woken = world.now + Duration::from_secs(2);
     let group = world.group(follower);
-    // Emulate a leader of an old release, which relies on its followers to reject candidates for a
-    // whole election timeout.
-    group.on_leader_heard(Level::FIRST);
     let term = group.term().0;
     let last = group.last_index();
     let log_term = group.node.raft.raft_log.last_term();
     let vote = RaftMessage { index: last + 9, log_term, ..message(RaftKind::Vote, term + 1) };
     assert_eq!(group.receive(woken, leader, message(RaftKind::Heartbeat, term)), Ok(()));
-    let until = woken + limits::ELECTION_TIMEOUT;
+    let until = woken + limits::HEARTBEAT_INTERVAL * (PROMISE_PERCENT - 1) / 100;
     while group.next_deadline() <= until {
         group.on_deadline(group.next_deadline());
         let _ = group.receive(group.now, candidate, vote.clone());
@@ -492,7 +489,10 @@ fn heartbeat_after_pause_restarts_election_timeout() {
             group.now.since(woken)
         );
     }
-    let later = until + Duration::from_secs(1);
+    let later = woken + limits::ELECTION_TIMEOUT;
+    while group.next_deadline() <= later {
+        group.on_deadline(group.next_deadline());
+    }
     let _ = group.receive(later, candidate, vote);
     assert_eq!(
         group.term().0,

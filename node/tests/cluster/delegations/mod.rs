@@ -94,11 +94,6 @@ impl Leader {
     }
 
     fn connect(&mut self, session: u64) {
-        self.connect_at(session, Level::OWN);
-    }
-
-    /// Connects a client that supports the given protocol level.
-    fn connect_at(&mut self, session: u64, level: Level) {
         let link = LinkId(self.next_link);
         self.next_link += 1;
         self.links.insert(session, link);
@@ -109,7 +104,7 @@ impl Leader {
             lane: Lane::Control,
             expect: None,
             token: SessionToken::default(),
-            level,
+            level: Level::OWN,
         };
         self.feed(LinkEvent::Up { link, peer });
     }
@@ -467,18 +462,15 @@ fn mutation_waits_for_recall_acknowledgments() {
 
 #[test]
 fn open_file_keeps_its_data_delegated_until_a_write() {
-    let mut leader = Leader::with(&[A, B, C]);
-    leader.connect_at(C, Level::new(25));
+    let mut leader = Leader::with(&[A, B]);
     let ino = leader.create(A, "x", false).ino;
-    for session in [B, C] {
-        leader.query(session, Query::Attributes { ino }).unwrap();
-    }
+    leader.query(B, Query::Attributes { ino }).unwrap();
     leader.send_op(A, chmod(ino, 0o600));
-    assert_eq!(leader.recalls(C), [Recall::Inode { ino, keep: Delegation::NONE }]);
-    for (session, grants) in [(B, vec![grant(ino, DATA_DELEGATION)]), (C, Vec::new())] {
-        assert_eq!(leader.query(session, Query::Open { ino, sequence: 1 }).unwrap().1, grants);
-        leader.acknowledge(session);
-    }
+    assert_eq!(
+        leader.query(B, Query::Open { ino, sequence: 1 }).unwrap().1,
+        [grant(ino, DATA_DELEGATION)]
+    );
+    leader.acknowledge(B);
     leader.op(A, chmod(ino, 0o644)).unwrap();
     let acquire = Op::AcquireWrites(vec![ino]);
     assert_eq!(leader.op(A, acquire).err(), Some(Status::Conflict));
@@ -579,17 +571,6 @@ fn read_recalls_write_delegation() {
 }
 
 #[test]
-fn old_client_gets_no_write_delegation_on_shared_file() {
-    let mut leader = Leader::with(&[A, B]);
-    let file = leader.create(B, "f", false);
-    leader.query(B, Query::Open { ino: file.ino, sequence: 1 }).unwrap();
-    leader.disconnect(A);
-    leader.connect_at(A, Level::FIRST);
-    let (refused, _) = leader.op(A, Op::AcquireWrite { ino: file.ino }).unwrap();
-    assert!(matches!(refused, OpReply::WriteDelegation { granted: false, .. }));
-}
-
-#[test]
 fn open_elsewhere_does_not_prevent_write_delegation() {
     let mut leader = Leader::with(&[A, B]);
     let file = leader.create(A, "x", false);
@@ -650,21 +631,18 @@ fn recall_wait_ends_at_lease_expiry() {
 }
 
 #[test]
-fn silent_writer_is_suspended_or_evicted_if_its_release_is_older() {
-    for (level, error) in [(Level::OWN, Status::RightLost), (Level::new(24), Status::SessionGone)] {
-        let mut leader = Leader::with(&[A, B]);
-        leader.shorten_grace_periods();
-        leader.connect_at(A, level);
-        let [file, other] = ["x", "y"].map(|name| leader.create(A, name, true).ino);
-        let request = Request::Query(Query::Attributes { ino: file });
-        assert!(leader.keep_asking(B, request, 2 * limits::SESSION_LEASE).is_some());
-        let writers = [file, other].map(|ino| leader.node.namespace().writer(ino));
-        assert_eq!(writers, [None, Some(SessionId(A))]);
-        leader.query(B, Query::Sync(SyncStage::Begin)).expect("a sync skips the session");
-        assert_eq!(leader.query(A, Query::Attributes { ino: file }), Err(Status::SilentWriter));
-        assert!(leader.renew(A).is_err());
-        assert_eq!(leader.renew(A), Err(error));
-    }
+fn silent_writer_is_suspended() {
+    let mut leader = Leader::with(&[A, B]);
+    leader.shorten_grace_periods();
+    let [file, other] = ["x", "y"].map(|name| leader.create(A, name, true).ino);
+    let request = Request::Query(Query::Attributes { ino: file });
+    assert!(leader.keep_asking(B, request, 2 * limits::SESSION_LEASE).is_some());
+    let writers = [file, other].map(|ino| leader.node.namespace().writer(ino));
+    assert_eq!(writers, [None, Some(SessionId(A))]);
+    leader.query(B, Query::Sync(SyncStage::Begin)).expect("a sync skips the session");
+    assert_eq!(leader.query(A, Query::Attributes { ino: file }), Err(Status::SilentWriter));
+    assert!(leader.renew(A).is_err());
+    assert_eq!(leader.renew(A), Err(Status::RightLost));
 }
 
 #[test]

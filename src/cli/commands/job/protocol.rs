@@ -26,8 +26,7 @@ pub struct JobSpec {
     pub hosts: Vec<Host>,
     #[serde(flatten)]
     pub ssh: Ssh,
-    /// `--no-mount`. False in records of older releases.
-    #[serde(default)]
+    /// `--no-mount`.
     pub no_mount: bool,
 }
 

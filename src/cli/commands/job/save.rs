@@ -6,7 +6,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use dfs_client::Client;
-use dfs_proto::status::Status;
 use dfs_proto::wire::internal::mount_risks::MountState;
 use dfs_runtime::timeout::Timeout;
 
@@ -93,8 +92,6 @@ fn may_have_mapped_stores(client: &Client) -> Result<bool, String> {
     let may_map = |state| matches!(state, MountState::Mapping | MountState::Silent { .. });
     match mount_risks::list(client) {
         Ok(mounts) => Ok(mounts.iter().any(|mount| may_map(mount.state))),
-        // An older release has started the job.
-        Err(Status::NotSupported) => Ok(false),
         Err(status) => Err(format!("cannot save: {status}")),
     }
 }

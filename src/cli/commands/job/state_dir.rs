@@ -64,11 +64,9 @@ pub struct Record {
     pub point: PathBuf,
     /// Directories that were created for the mount point, outermost first.
     pub made: Vec<PathBuf>,
-    /// See [`host_id`]. Empty in records of older releases.
-    #[serde(default)]
+    /// See [`host_id`].
     pub host_id: String,
-    /// How to reach the cluster, once it is up. Empty in records of older releases.
-    #[serde(default)]
+    /// How to reach the cluster, once it is up.
     pub nodes: Vec<Address>,
     #[serde(default)]
     pub secret_file: PathBuf,

@@ -52,8 +52,7 @@ fn remove(written: &Path, recursive: bool) -> Result<(), Failure> {
     }
 
     let is_instant = !is_snapshot && may_remove_at_once(path);
-    // Linux locks the parent during an `rmdir`, so wait for silent clients first. An older cluster
-    // refuses this, but has no grace period by default.
+    // Linux locks the parent during an `rmdir`, so wait for silent clients first.
     let _ = read(path, SETTLED);
     if is_instant && remove_at_once(path).is_ok() {
         return Ok(());

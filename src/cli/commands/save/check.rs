@@ -20,8 +20,6 @@ pub struct Summary {
     pub stored: u64,
     /// The same total, split by [`Entry::replicas`].
     pub stored_by_replicas: BTreeMap<Option<Replicas>, u64>,
-    /// Whether any entry below the root has a quota or a replica count.
-    pub has_policy: bool,
     /// Paths that cannot be restored, with reasons.
     pub damaged: Vec<String>,
 }
@@ -178,7 +176,6 @@ impl Checker<'_> {
             Vec::new()
         });
         for entry in entries {
-            self.summary.has_policy |= entry.has_policy();
             let path = child_path(path, &entry);
             match entry.kind {
                 Kind::Directory => next.extend(Step::entering(&entry, path)),

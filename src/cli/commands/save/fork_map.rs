@@ -105,7 +105,7 @@ struct Unlisted {
 }
 
 impl Survey {
-    /// Maps the tree at `top`. The result is empty if the leader is of an older release.
+    /// Maps the tree at `top`.
     pub fn take(client: &Client, top: InodeId) -> Result<Self, Status> {
         let mut lines = Vec::new();
         let mut pending = vec![Unlisted { path: PathId::default(), ino: top, after: Cookie(0) }];
@@ -113,10 +113,7 @@ impl Survey {
         let mut found = HashSet::from([top]);
 
         while !pending.is_empty() {
-            let pages = match next_pages(client, &pending) {
-                Err(Status::NotSupported) => return Ok(Survey::default()),
-                pages => pages?,
-            };
+            let pages = next_pages(client, &pending)?;
 
             let listed = pending.split_off(pending.len() - pages.len());
             for (directory, page) in listed.into_iter().rev().zip(pages) {

@@ -125,11 +125,6 @@ impl Forks {
         entry.link.is_some() || self.listing(entry).has_links
     }
 
-    /// Whether any entry occurs at several paths.
-    pub fn has_repeats(&self) -> bool {
-        self.contents.values().any(|contents| contents.items.iter().any(|item| item.paths > 1))
-    }
-
     /// The number of levels of subdirectories.
     pub fn height(&self, directory: &Entry) -> u32 {
         self.listing(directory).height

@@ -32,8 +32,6 @@ pub enum Forking {
     All,
     /// The top directory exists already.
     BelowTop,
-    /// The cluster's protocol level is too low.
-    None,
 }
 
 pub fn digests(items: &[Item]) -> HashSet<Digest> {

@@ -13,7 +13,6 @@ use dfs_client::{Call, Client, Reply, Space};
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::saves::COPIES_SINCE;
 use dfs_proto::wire::namespace::{Op, Patch, SetAttributes, Source, WriteAt};
 
 use super::fit::INODE_BYTES;
@@ -30,12 +29,9 @@ const METADATA_DIVISOR: u64 = 4;
 /// Written chunks are released once they amount to this part of the free space.
 const RELEASE_DIVISOR: u64 = 32;
 
-/// Announces a save, and returns its pin file if the cluster has such. The file stays open until
-/// the session ends.
+/// Announces a save, and returns its pin file if it gets one. The file stays open until the
+/// session ends.
 pub fn begin_save(store: &Store) -> Result<Option<InodeId>, Failure> {
-    if store.map()?.level < COPIES_SINCE {
-        return Ok(None);
-    }
     let client = store.client();
     let opened = write::created(client.call(Call::Op(Op::BeginSave)))
         .and_then(|ino| client.call(Call::Open { ino }).map(|_| ino));

@@ -81,7 +81,7 @@ impl Plan {
         }
         let live_inodes = planner.add_live_tree(path, top, forking)?;
 
-        let Schedule { batches, inodes } = Schedule::new(&planner.plan.images, forking);
+        let Schedule { batches, inodes } = Schedule::new(&planner.plan.images);
         // Each step leaves a fork in a `.snap` of a directory in the staging directory.
         let image_inodes = inodes + batches.iter().flatten().count() as u64 + 3;
         // Each snapshot has a live top, and may be alone in its `.snap`.
@@ -163,7 +163,7 @@ impl Planner<'_> {
 
             let base = if may_fork { self.choose_base(&next, inherited) } else { None };
             let Directory { path, entry: directory, position } = next;
-            may_fork = forking != Forking::None;
+            may_fork = true;
             let mut shared = Rc::<[Item]>::default();
             if let Some(base) = base {
                 self.plan.bases.insert(live_key(&path, &directory), base);

@@ -23,8 +23,6 @@ pub fn read<'a>(
     }
     match client.query(Query::QuotaPolicies(inos)) {
         Ok(QueryReply::QuotaPolicies(found)) => Ok(found.into_iter().collect()),
-        // The cluster is too old to support this query, so no quotas are saved.
-        Err(Status::NotSupported) => Ok(BTreeMap::new()),
         other => {
             Err(Failure::status("cannot read quotas", other.err().unwrap_or(Status::Malformed)))
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dfs_proto::health::{self, Code};
-use dfs_proto::wire::internal::saves::{COPIES_SINCE, SavesReport, Task};
+use dfs_proto::wire::internal::saves::{SavesReport, Task};
 use dfs_proto::wire::namespace::Query;
 use serde_json::json;
 
@@ -34,9 +34,6 @@ fn wait_for_save(store: &Store) -> Result<SavesReport, Failure> {
             let Some(saves) = report.findings.saves.as_deref() else {
                 return Err(Failure::new("no node runs with --saves; use `dfs save DIRECTORY`"));
             };
-            if report.metadata.level < COPIES_SINCE {
-                return Err(Failure::new("--now works only once all nodes run this release"));
-            }
             let index = *wanted.get_or_insert(report.applied);
             if saves.state.saved >= Some(index) {
                 return Ok(saves.clone());

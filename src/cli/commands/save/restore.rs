@@ -15,7 +15,6 @@ use std::time::Duration;
 use dfs_client::{Client, Space};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::compression;
-use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 
@@ -42,7 +41,7 @@ use crate::output;
 use crate::output::format::size_text;
 use crate::output::progress::Progress;
 use crate::shortage;
-use crate::store::{Store, TreePath, subtrees};
+use crate::store::{Store, TreePath};
 use crate::tree::builder::cannot_create;
 use crate::tree::staging::{self, StagingDir};
 use crate::tree::write;
@@ -68,16 +67,10 @@ pub struct Options<'a> {
 
 /// Maximum number of alternative saves to suggest.
 const OTHERS_MAX: usize = 5;
-/// How many times to poll while waiting for a new cluster to raise its protocol level.
-const LEVEL_POLLS_MAX: u32 = 150;
-const LEVEL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many polls without progress end the wait for the memory of removed directories.
 const RELEASE_POLLS_MAX: u32 = 100;
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The protocol level from which forks copy quotas. Older clusters get copies instead.
-const FORKS_SINCE: Level = Level::new(24);
 
 /// The save to restore.
 struct Source<'a> {
@@ -243,24 +236,12 @@ fn restore(
         snapshots.entries.iter_mut().filter(is_of_top).for_each(privacy::restrict);
     }
 
-    let mut outermost = parents.iter().map(|(_, entry)| entry).chain([&saved_entry]);
     let forks = Forks::find(&mut packs, &saved_entry, &snapshots.entries);
     if let Some(reason) = forks.damage.clone().filter(|_| summary.damaged.is_empty()) {
         return Err(malformed(reason));
     }
-    if summary.has_policy || outermost.any(Entry::has_policy) || !snapshots.entries.is_empty() {
-        wait_for_policy_support(store)?;
-    }
-    // Forks, and the extra space for a restore, come with a new cluster's final protocol level.
-    if forks.has_repeats()
-        || !snapshots.emptied.is_empty()
-        || summary.stored > store.space()?.available / 2
-    {
-        let _ = wait_for_policy_support(store);
-    }
 
     let forking = match destination {
-        _ if store.map()?.level < FORKS_SINCE => Forking::None,
         Destination::New => Forking::All,
         Destination::Into { .. } => Forking::BelowTop,
     };
@@ -491,21 +472,6 @@ fn drop_existing_snapshots(
     let Some(first) = snapshots.first().map(path_of) else { return Ok(()) };
     snapshots.retain(|snapshot| store.lookup(&path_of(snapshot)).is_err());
     if snapshots.is_empty() { Err(exists_error(first.display())) } else { Ok(()) }
-}
-
-/// Waits until the cluster supports quotas and replica counts. A cluster that was just started for
-/// this restore takes a few seconds to raise its protocol level.
-fn wait_for_policy_support(store: &Store) -> Result<(), Failure> {
-    for _ in 0..LEVEL_POLLS_MAX {
-        if subtrees::are_supported(store)? {
-            return Ok(());
-        }
-        interrupt::pause(LEVEL_POLL_INTERVAL)?;
-    }
-    Err(subtrees::explain(
-        "cannot restore snapshots, quotas and replica counts".into(),
-        Status::NotSupported,
-    ))
 }
 
 /// Returns the destination or its nearest existing ancestor, and the replica count for entries that

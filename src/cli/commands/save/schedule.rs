@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::forks;
-use super::image::{Forking, Image, ImageId, digests};
+use super::image::{Image, ImageId, digests};
 
 /// Roughly limits the entries of all working directories, which take memory beside the images.
 const WORKING_ENTRIES_MAX: usize = 2048;
@@ -38,7 +38,7 @@ struct Change {
 }
 
 impl Schedule {
-    pub fn new(images: &[Image], forking: Forking) -> Self {
+    pub fn new(images: &[Image]) -> Self {
         let mut families = Vec::new();
         for mut members in family_trees(images) {
             while !members.is_empty() {
@@ -50,7 +50,7 @@ impl Schedule {
         let changes = changes(images, &families);
         let files: usize = changes.iter().map(|change| change.files).sum();
         let inodes = (files + images.len()) as u64;
-        Schedule { batches: batches(images, &changes, forking), inodes }
+        Schedule { batches: batches(images, &changes), inodes }
     }
 }
 
@@ -173,7 +173,7 @@ fn changes(images: &[Image], families: &[Vec<ImageId>]) -> Vec<Change> {
 }
 
 /// Saves round trips, by leaving out the steps that would share nothing and batching the others.
-fn batches(images: &[Image], changes: &[Change], forking: Forking) -> Vec<Vec<Step>> {
+fn batches(images: &[Image], changes: &[Change]) -> Vec<Vec<Step>> {
     let mut uses = vec![0; images.len()];
     for &child in changes.iter().flat_map(|change| &change.subdirectories) {
         uses[child] += 1;
@@ -189,8 +189,7 @@ fn batches(images: &[Image], changes: &[Change], forking: Forking) -> Vec<Vec<St
         let entries = files + subdirectories.iter().map(|id| 1 + deferred[*id]).sum::<usize>();
 
         let has_relatives = previous.is_some() || !step.is_last;
-        let is_useful = has_relatives || uses[step.image] > 1 || entries > WORKING_ENTRIES_MAX;
-        let is_forked = is_useful && forking != Forking::None;
+        let is_forked = has_relatives || uses[step.image] > 1 || entries > WORKING_ENTRIES_MAX;
         if !is_forked && !images[step.image].is_top {
             (ready[step.image], deferred[step.image]) = (earliest, entries);
             continue;

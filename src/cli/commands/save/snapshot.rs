@@ -1,8 +1,8 @@
 //! The temporary directory snapshot that gives `dfs save` a point-in-time view.
 //!
 //! Like an anonymous temporary file, the snapshot is open but unlinked, so the cluster frees it
-//! when the session ends, even if the command is killed. From protocol level 27, it is created that
-//! way. In older clusters the command unlinks it, or the next save if the command dies first.
+//! when the session ends, even if the command is killed. It is created that way if the save
+//! has a pin file. Otherwise the command unlinks it, or the next save if the command dies first.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use dfs_runtime::entropy;
 
 use crate::failure::Failure;
 use crate::interrupt;
-use crate::store::{Store, TreePath, subtrees};
+use crate::store::{Store, TreePath};
 
 /// Grace period for a command to open the snapshot that it just created.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -35,16 +35,13 @@ pub struct TempSnapshot<'a> {
 
 impl<'a> TempSnapshot<'a> {
     /// Creates the snapshot. An inner error means that the caller should save the live tree
-    /// instead: for example, the cluster is too old or out of memory, or the user does not own the
+    /// instead: for example, the cluster is out of memory, or the user does not own the
     /// directory or has a read-only key.
     pub fn create(
         store: &'a Store,
         path: &TreePath,
         directory: InodeId,
     ) -> Result<Result<Self, Status>, Failure> {
-        if !subtrees::are_supported(store)? {
-            return Ok(Err(Status::NotSupported));
-        }
         let mut attempts = 1;
         loop {
             match Self::try_create(store, directory) {

@@ -15,7 +15,7 @@ use dfs_proto::wire::namespace::{
 use super::format::{Entry, Kind, Xattr};
 use super::snapshot::is_temporary;
 use crate::failure::Failure;
-use crate::store::{Store, TreePath, subtrees};
+use crate::store::{Store, TreePath};
 use crate::tree::{read, staging, write};
 
 /// Maximum number of searches for the path of a directory that keeps being moved.
@@ -44,7 +44,7 @@ pub fn components(path: &TreePath) -> Vec<Name> {
 pub fn list(store: &Store, top: &TreePath) -> Result<Found, Failure> {
     let failed = |status| Failure::status("cannot list snapshots", status);
     let mut all = Found::default();
-    let mut after = subtrees::are_supported(store)?.then_some(InodeId(0));
+    let mut after = Some(InodeId(0));
     while let Some(ino) = after {
         let reply = store.client().query(Query::Snapshots(ino)).map_err(failed)?;
         let QueryReply::Snapshots(page) = reply else {
@@ -195,10 +195,8 @@ pub fn attach_none(
     });
     client.call(Call::Op(Op::Rmdir { parent: staging, name }))?;
     match attached {
-        // The directory was moved while the save began, the name is taken, or the cluster is old.
-        Err(Status::NotFound | Status::NotDirectory | Status::Exists | Status::NotSupported) => {
-            Ok(())
-        }
+        // The directory was moved while the save began, or the name is taken.
+        Err(Status::NotFound | Status::NotDirectory | Status::Exists) => Ok(()),
         attached => attached,
     }
 }

@@ -11,7 +11,6 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::Member;
-use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, NodeId};
@@ -115,9 +114,10 @@ impl DataPath {
             let range = ByteRange { offset: 0, length: length.into() };
             if let Some((_, bytes)) = self.writeback.dirty.within(ino, range).into_iter().next() {
                 // The session's reservation covers the chunk.
-                let is_granted = map.level >= REWRITES_SINCE;
-                chunks
-                    .push((ino, NewChunk { is_granted, ..NewChunk::new(hash, bytes, upload_id) }));
+                chunks.push((
+                    ino,
+                    NewChunk { is_granted: true, ..NewChunk::new(hash, bytes, upload_id) },
+                ));
             }
         }
         for (ino, chunk) in chunks {

@@ -8,7 +8,7 @@
 //! - A change to extended attributes that are large, or whose names this session does not all know.
 //!   It could not check their limits.
 //! - New permissions for an acquired directory, which must be known if the session vanishes. See
-//!   [`dfs_proto::wire::internal::open_paths`].
+//!   `node/src/namespace/ops/open_paths.rs`.
 
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
 use dfs_proto::internal::{

@@ -16,7 +16,6 @@
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, Cookie, Delegation, FileKind, InodeId};
-use dfs_proto::wire::internal::XATTR_SETS_SINCE;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
@@ -85,7 +84,7 @@ pub(crate) fn prefetch_xattrs(cluster: &mut Cluster, query: &Query) {
     let (Query::Xattr { ino, .. } | Query::Xattrs { ino }) = *query else { return };
     let cache = &cluster.cache;
     let is_wanted = |ino: &InodeId| cache.delegations.lacks_xattrs(*ino);
-    if cluster.level() < XATTR_SETS_SINCE || !cache.allowance.is_available() || !is_wanted(&ino) {
+    if !cache.allowance.is_available() || !is_wanted(&ino) {
         return;
     }
     let following = cache.listings.after(ino, None).filter(is_wanted);

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::SEALED_SLOTS_SINCE;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::wire::message::Request;
@@ -80,7 +79,7 @@ impl DataPath {
         result: Result<(), Status>,
     ) -> Finished {
         // A sealed slot can only have lost to another client's compaction, which is as good.
-        if result == Err(Status::Conflict) && cluster.level() >= SEALED_SLOTS_SINCE {
+        if result == Err(Status::Conflict) {
             self.table.stall_mut(id)?.on_others_progress();
         }
 

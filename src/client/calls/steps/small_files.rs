@@ -9,7 +9,6 @@ use bytes::BytesMut;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::COMPACT_FILES_SINCE;
 use dfs_proto::wire::message::Response;
 use dfs_proto::wire::namespace::{FileLayout, Op, OpReply, Query, QueryReply, Source};
 
@@ -27,9 +26,6 @@ use crate::writeback::dirty::freeze_trimmed;
 impl DataPath {
     /// Starts a batch if one is due, and returns whether it did.
     pub(crate) fn start_small_files(&mut self, cluster: &mut Cluster, busy: bool) -> bool {
-        if cluster.level() < COMPACT_FILES_SINCE {
-            return false;
-        }
         // The query does not wait for the journal, which may still hold a file's data.
         let is_flushed = |ino| cluster.requests.journal.last_entry_of(ino).is_none();
         let Some(files) = self.planner.next_batch(cluster.now(), busy, is_flushed) else {

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::{REWRITES_SINCE, WRITE_IF_SINCE};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -54,9 +53,6 @@ impl DataPath {
         let refusal = match length {
             _ if beyond => Some(Status::FileTooLarge),
             0 => Some(Status::InvalidArgument),
-            _ if self.merges.contains(id) && cluster.level() < WRITE_IF_SINCE => {
-                Some(Status::Conflict)
-            }
             _ if self.table.write_bytes + length > limits::CLIENT_WRITE_BYTES_MAX => {
                 Some(Status::Busy)
             }
@@ -74,15 +70,10 @@ impl DataPath {
             WriteAt::Offset(0) => self.planner.new_file_inline_max(now),
             _ => self.planner.inline_max(now),
         };
-        // Without rewrites, a full cluster may accept an overwrite only inline.
-        let can_rewrite = cluster.level() >= REWRITES_SINCE;
-        let inline_max =
-            if can_rewrite { self.within_budget(cluster, inline_max) } else { inline_max };
+        let inline_max = self.within_budget(cluster, inline_max);
         let mut write = Write::new(ino, WritePurpose::WriteThrough { kill_privileges });
         write.bytes_counted = length;
-        if can_rewrite {
-            write.reorganize = Reorganize::CompactOrRewrite(original);
-        }
+        write.reorganize = Reorganize::CompactOrRewrite(original);
         self.start_write(cluster, caller, write, plan(at, &bytes, inline_max))
     }
 

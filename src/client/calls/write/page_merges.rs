@@ -4,35 +4,26 @@
 //! A merge is an atomic read-modify-write of a range within one slot, so its cost does not depend
 //! on the number of runs. Under a write delegation the result is buffered. Otherwise it is
 //! committed with `Op::WriteIf`, on condition that the range has not changed since it was read.
-//! A cluster that is too old for that is asked for the delegation instead.
 //!
 //! A merge fails with `Conflict` if it may be repeated, and with `NotSupported` if the caller must
 //! write the runs one by one.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::internal::{WRITE_IF_SINCE, WriteCondition, extents_digest, replaced_range};
+use dfs_proto::internal::{WriteCondition, extents_digest, replaced_range};
 use dfs_proto::status::Status;
-use dfs_proto::time::Time;
-use dfs_proto::types::{FileKind, InodeId};
-use dfs_proto::wire::namespace::{Patch, Query};
+use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::Patch;
 
 use crate::calls::read::extents::ExtentMap;
 use crate::cluster::Cluster;
 use crate::ids::CallId;
 use crate::interface::Reply;
-use crate::requests::RequestPurpose;
 use crate::writeback::dirty::{DirtySnapshot, copy_over};
 
 /// How often a merge waits or reads again in order to be buffered.
 const ATTEMPTS_MAX: u32 = 32;
-/// How often it asks for the delegation of a file that nobody changes. The obstacle is then no
-/// other writer's turn, but something that lasts, such as a quota or a lock.
-const IDLE_REQUESTS_MAX: u32 = 8;
-/// After one merge has waited for a delegation in vain, none does so for this long.
-const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// The committed data of a merge's range, and its layout.
 struct Base {
@@ -46,10 +37,6 @@ struct Merge {
     base: Option<Base>,
     attempts: u32,
     is_paused: bool,
-    /// The file's version at the last request for its delegation, if it was known.
-    requested_at: Option<u64>,
-    /// How many requests in a row found that version again.
-    idle_requests: u32,
 }
 
 /// What a merge has to do next.
@@ -61,7 +48,6 @@ pub(crate) enum MergeStep {
     /// Buffer the merged data now, or ask again later.
     Buffer,
     WriteThrough,
-    Fail(Status),
 }
 
 /// The merges in progress. Each belongs to a `Call::Write`, which keeps the unmerged data.
@@ -70,8 +56,6 @@ pub(crate) struct Merges {
     by_call: BTreeMap<CallId, Merge>,
     /// The merge that waits for each read.
     reads: BTreeMap<CallId, CallId>,
-    /// Until when merges do not wait for a delegation, because one has just waited in vain.
-    refused_until: Time,
 }
 
 impl Merges {
@@ -103,37 +87,17 @@ impl Merges {
         has_space: bool,
     ) -> MergeStep {
         let merge = self.by_call.get_mut(&id).expect("the call is a merge");
-        let is_delegated = cluster.has_write_delegation(ino);
-        let must_buffer = cluster.level() < WRITE_IF_SINCE;
-        let may_buffer = merge.attempts < ATTEMPTS_MAX
-            && (is_delegated || merge.idle_requests < IDLE_REQUESTS_MAX)
+        let may_buffer = cluster.has_write_delegation(ino)
             && cluster.io.config.writeback
-            && (has_space || must_buffer);
-        if must_buffer && !may_buffer {
-            self.refused_until = cluster.now() + REFUSAL_PAUSE;
-        }
-        if must_buffer && !is_delegated {
-            if cluster.now() < self.refused_until {
-                return MergeStep::Fail(Status::NotSupported);
-            }
-            if !cluster.write_state(ino).is_requested {
-                let version = cluster.attributes(ino).map(|file| file.data_version);
-                let is_idle = version.is_some() && version == merge.requested_at;
-                merge.idle_requests = if is_idle { merge.idle_requests + 1 } else { 0 };
-                merge.requested_at = version;
-                // Unlike the request, a query recalls the delegation from its current holder.
-                cluster.query(Query::Attributes { ino }, RequestPurpose::Ignored);
-                cluster.policy.on_file_required(ino);
-                cluster.request_write(ino, FileKind::File);
-            }
-        }
-        merge.is_paused = may_buffer && if is_delegated { is_changing } else { must_buffer };
+            && has_space
+            && merge.attempts < ATTEMPTS_MAX;
+        merge.is_paused = may_buffer && is_changing;
         if merge.is_paused {
             merge.attempts += 1;
             return MergeStep::Pause(merge.attempts - 1);
         }
         if let Some(base) = &merge.base {
-            if !is_delegated || !may_buffer {
+            if !may_buffer {
                 return MergeStep::WriteThrough;
             }
             // Without attributes, the buffer makes the write wait for them.

@@ -16,7 +16,6 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::internal::{IdMap, avoidable_bytes_in, record_bytes, replace_presence};
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::posix::xattr::XattrFlags;
@@ -33,8 +32,6 @@ use dfs_proto::wire::namespace::{
 use self::coalesce::{Candidate, Disposition};
 use super::write_set::WriteSet;
 
-/// First protocol level at which sessions allocate inode numbers in blocks.
-const BLOCKS_SINCE: Level = Level::new(14);
 /// If the journal's clock is this far ahead of the estimated cluster time, cluster time must have
 /// been set back. The estimate itself never lags this much while local changes are allowed.
 const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60);
@@ -212,9 +209,9 @@ impl Journal {
     }
 
     /// How many inode numbers to request now.
-    pub(crate) fn inode_numbers_needed(&self, cluster: Level) -> u32 {
+    pub(crate) fn inode_numbers_needed(&self) -> u32 {
         let left: u64 = self.inode_blocks.iter().map(|block| block.last.0 - block.after.0).sum();
-        if cluster < BLOCKS_SINCE || left > self.last_block_size / 2 {
+        if left > self.last_block_size / 2 {
             return 0;
         }
         (4 * self.last_block_size).clamp(BLOCK_MIN, BLOCK_MAX) as u32

@@ -46,14 +46,12 @@ fn timestamps_follow_clock_that_was_set_back() {
 #[test]
 fn inode_numbers_are_requested_before_they_run_out() {
     let mut journal = Journal::new();
-    let level = BLOCKS_SINCE;
-    assert_eq!(journal.inode_numbers_needed(Level::FIRST), 0);
     let mut after = 10;
     for size in [256, 1024, 4096, 16384, 65536, 65536] {
-        assert_eq!(journal.inode_numbers_needed(level), size);
+        assert_eq!(journal.inode_numbers_needed(), size);
         let last = after + u64::from(size);
         journal.add_inode_numbers(InodeBlock { after: InodeId(after), last: InodeId(last) });
-        while journal.inode_numbers_needed(level) == 0 {
+        while journal.inode_numbers_needed() == 0 {
             assert_eq!(journal.next_inode(), Some(InodeId(after + 1)));
             after += 1;
         }

@@ -5,11 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::{Epoch, InodeId, RequestNumber, Term, Timestamp};
 
-/// First protocol level at which reads update access times.
-pub const ACCESS_TIMES_SINCE: Level = Level::new(27);
 /// Maximum number of files in one `Op::MarkRead`.
 pub const MARKED_FILES_MAX: usize = 1024;
 

@@ -2,20 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
-use crate::limits::{NAME_BYTES_MAX, SESSIONS_MAX};
+use crate::limits::SESSIONS_MAX;
 use crate::status::Status;
 use crate::types::{InodeId, Name};
 
-/// First protocol level with `Request::OpenLibrarySession` and `Request::SetReconnecting`.
-pub const LIBRARY_SESSIONS_SINCE: Level = Level::new(27);
 /// Once there are this many sessions, only mounts and commands can open more.
 pub const LIBRARY_SESSIONS_MAX: usize = SESSIONS_MAX - SESSIONS_MAX / 8;
 /// The refusal at that limit. [`Status`] cannot grow, and the library takes no locks.
 pub const TOO_MANY_SESSIONS: Status = Status::NoLocks;
-
-/// First protocol level with `Op::StageFile`, `Op::Publish` and `Op::StageTree`.
-pub const STAGING_SINCE: Level = Level::new(28);
 
 /// Describes a file that is to become `name` in `parent`. It gets the directory's quota and replica
 /// count. If it is to replace a file, it takes that file's owner, permissions and ACL. Fails with
@@ -45,16 +39,7 @@ pub fn staged_tree_name() -> Name {
     Name::new("staged").expect("a valid name")
 }
 
-/// The name under which an atomic write prepares the file `name` before [`STAGING_SINCE`].
-pub fn temporary_name(name: &Name, unique: u64) -> Name {
-    let suffix = format!(".put-{unique:016x}");
-    let mut bytes = [b".", name.as_bytes()].concat();
-    bytes.truncate(NAME_BYTES_MAX - suffix.len());
-    bytes.extend_from_slice(suffix.as_bytes());
-    Name::new(bytes).expect("the parts are valid, and fit")
-}
-
-/// Whether this is a [`temporary_name`].
+/// Whether releases before 0.5.0 could have prepared an atomic write under this name.
 pub fn is_temporary_name(name: &[u8]) -> bool {
     name.split_last_chunk::<16>().is_some_and(|(start, unique)| {
         start.starts_with(b".")

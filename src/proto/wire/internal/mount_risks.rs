@@ -5,11 +5,6 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
-
-/// First protocol level at which the log has this record.
-pub const MOUNT_RISKS_SINCE: Level = Level::new(30);
-
 /// What a mount's write delegations and store claims do not show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -4,11 +4,7 @@ use std::ops::BitAnd;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::FileKind;
-
-/// First protocol level at which nodes compute an [`OwnerAccess`].
-pub const OWNER_ACCESS_SINCE: Level = Level::new(29);
 
 /// What the owners of all inodes in a subtree are known to be allowed without changing a mode.
 /// The default promises nothing, and so also stands for totals from an earlier level.

@@ -5,11 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::sessions::SessionReport;
-use crate::level::Level;
 use crate::limits;
-
-/// First protocol level with [`REVOKE_AFTER`], [`WAIT_NOTICE`] and `Request::Evict`.
-pub const PATIENCE_SINCE: Level = Level::new(29);
 
 /// By default, a silent client keeps its buffered changes, locks and staged files for this long.
 pub const REVOKE_AFTER: Duration = Duration::from_secs(90);

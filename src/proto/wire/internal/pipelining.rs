@@ -5,12 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::{InodeId, Name, RequestNumber};
 use crate::wire::inode::RenameMode;
-
-/// First protocol level with `Op::Pipelined`.
-pub const PIPELINING_SINCE: Level = Level::new(31);
 
 /// The session's earlier changes that must have been applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

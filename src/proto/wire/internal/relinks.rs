@@ -4,11 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::{Attributes, Epoch, InodeId, Term};
-
-/// First protocol level with `Response::Relinked`.
-pub const RELINKED_SINCE: Level = Level::new(30);
 
 /// The inodes that were moved, replaced or unlinked. The other fields are those of
 /// `Response::OpReply`.

@@ -9,13 +9,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::{Address, ClusterId};
 
-/// First protocol level with automatic saves.
-pub const SAVES_SINCE: Level = Level::new(26);
-/// First protocol level at which standbys keep copies, and saves give way to writers.
-pub const COPIES_SINCE: Level = Level::new(27);
 /// Name prefix of the temporary snapshots from which saves read.
 pub const SNAPSHOT_PREFIX: &str = ".dfs-save-";
 /// The directories in the root in which a restore builds the tree, and a saver puts lost chunks
@@ -113,7 +108,7 @@ pub enum Task {
     Copy(SaveId),
 }
 
-/// What a node tells its child besides the order. Nodes below level 27 pass none of it.
+/// What a node tells its child besides the order.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskSettings {
@@ -153,7 +148,7 @@ pub enum TaskOutput {
     Progress(TaskProgress),
     /// The task has succeeded, and this is now the newest save in the directory.
     Done(SaveId),
-    /// Precedes `Done`, which makes older nodes forget a line that they do not know.
+    /// Precedes `Done`.
     Notes(SaveNotes),
 }
 

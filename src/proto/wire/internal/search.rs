@@ -4,11 +4,8 @@
 //! those checks, but it also covers the times, so each change of an entry recalls it. Lustre and
 //! CephFS separate the two in the same way.
 
-use crate::level::Level;
 use crate::types::Delegation;
 
 /// Covers a directory's owner, mode and ACLs, but neither its times nor its link count. It survives
 /// other sessions' changes of entries, and nothing else.
 pub const SEARCH_DELEGATION: Delegation = Delegation::SEARCH;
-/// First protocol level with [`SEARCH_DELEGATION`].
-pub const SEARCH_SINCE: Level = Level::new(31);

@@ -44,7 +44,7 @@ pub struct ClientOrigin {
     /// The connection's IP address, or `local`.
     pub address: String,
     pub level: Level,
-    /// `None` below level 26.
+    /// `None` until the client has sent it.
     pub description: Option<ClientDescription>,
 }
 

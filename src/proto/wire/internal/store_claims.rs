@@ -6,13 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::Level;
 use crate::types::InodeId;
-
-/// First protocol level with `Op::ClaimStores` and `Op::ReleaseStores`.
-pub const STORE_CLAIMS_SINCE: Level = Level::new(29);
-/// First protocol level with exclusive claims.
-pub const EXCLUSIVE_CLAIMS_SINCE: Level = Level::new(30);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreClaim {

@@ -240,10 +240,6 @@ impl Run {
 
     /// Creates a directory whose log entry makes these nodes panic.
     fn inject_panic(&mut self, hosts: &[Host]) {
-        // At the first protocol level, a panic terminates the node.
-        if self.world.nodes().any(|(_, node)| node.map().level == Level::FIRST) {
-            return;
-        }
         hosts.iter().for_each(|&host| self.world.permit_faults(host));
         self.checks.may_halt = true;
         self.checks.may_diverge = hosts.len() < self.plan.nodes.len();

@@ -16,8 +16,6 @@ use crate::scenarios::patience::quiet_plan;
 use crate::world::network::{Pid, Speed};
 use crate::world::{Death, MILLISECOND, SECOND};
 
-/// The last level without search delegations and pipelined operations.
-pub const OLD_LEVEL: Level = Level::new(30);
 /// Failovers are this far apart, so that the cluster never lacks two nodes.
 const FAILOVER_INTERVAL: u64 = 12 * SECOND;
 /// Threads that take longer than this are considered blocked.
@@ -47,7 +45,6 @@ impl Cluster {
             zones: vec![""; 3],
             speed: Speed { latency_ns, jitter_ns: 2 * latency_ns, ns_per_byte: 1 },
             older_nodes: if level < Level::OWN { 3 } else { 0 },
-            older_level: level,
             // Two clocks then differ by up to 0.1 %.
             drift_ppm: [100, 500][random.below(2) as usize],
             ..quiet_plan(seed)

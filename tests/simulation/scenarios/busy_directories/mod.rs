@@ -29,7 +29,7 @@ use crate::run::coverage::Coverage;
 use crate::with_seeds;
 use crate::world::network::Pid;
 use crate::world::{MILLISECOND, SECOND};
-use cluster::{Cluster, OLD_LEVEL};
+use cluster::Cluster;
 use model::{INNER, Model, OUTER, QUIET_TIME, Seen, Stat};
 use thread::{Action, Thread};
 
@@ -93,10 +93,10 @@ struct Scene {
 impl Scene {
     fn new(seed: u64, bug: Option<SharingBug>) -> Scene {
         let (is_old, is_upgraded) = (seed % 8 == 7, seed % 8 == 5);
-        let level = if is_old || is_upgraded { OLD_LEVEL } else { Level::OWN };
+        let level = if is_old || is_upgraded { Level::OLDEST } else { Level::OWN };
         let mut cluster = Cluster::new(seed, bug, level, 256 << 20);
         if seed % 4 == 2 {
-            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), OLD_LEVEL);
+            cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), Level::OLDEST);
         }
         let mut mounts = Vec::new();
         for client in 0..=LATECOMER {

@@ -17,9 +17,6 @@ use crate::kernel::{Kernel, Linux, Load, Mapping, PAGE};
 use crate::run::Run;
 use crate::world::network::Pid;
 
-/// The last level without conditional writes.
-const OLD_LEVEL: Level = Level::new(26);
-
 /// Every `stride`th byte of a range.
 #[derive(Clone)]
 struct Elements {
@@ -65,9 +62,9 @@ pub fn check_content(run: &mut Run, mount: Pid, expected: &[u8]) {
 }
 
 /// The log entries that it takes `writers` mounts to update equal slices of 300 pages.
-fn entries_to_update(level: Level, writers: u64, stride: usize) -> u64 {
+fn entries_to_update(writers: u64, stride: usize) -> u64 {
     const SIZE: u64 = 300 * PAGE - 800;
-    let (mut run, mounts) = start_with(1, Linux::V6_18, level, None);
+    let (mut run, mounts) = start_with(1, Linux::V6_18, Level::OWN, None);
     let mut expected = noise(&mut Random::new(1), SIZE);
     create_with(&mut run, mounts[1], "array", &expected);
     let before = log_entries(&run);
@@ -88,9 +85,9 @@ fn entries_to_update(level: Level, writers: u64, stride: usize) -> u64 {
 
 #[test]
 fn cost_does_not_depend_on_the_bytes_stored() {
-    for (level, writers) in [(Level::OWN, 1), (Level::OWN, 2), (OLD_LEVEL, 1), (OLD_LEVEL, 2)] {
-        let entries = [1, 8, 512].map(|stride| entries_to_update(level, writers, stride));
-        println!("{level:?}, {writers} writers: {entries:?} log entries");
+    for writers in [1, 2] {
+        let entries = [1, 8, 512].map(|stride| entries_to_update(writers, stride));
+        println!(" {writers} writers: {entries:?} log entries");
         // A recall makes the kernel write the first pages back one by one.
         let limit = if writers == 1 { 12 } else { 100 };
         assert!(entries.iter().all(|count| *count <= limit));
@@ -99,9 +96,9 @@ fn cost_does_not_depend_on_the_bytes_stored() {
 
 /// Three processes own interleaved bytes of the same pages, each under its own lock file. A fourth
 /// changes the bytes in between with write(2).
-fn interleave(seed: u64, linux: Linux, load: Load, level: Level) -> Verdict {
+fn interleave(seed: u64, linux: Linux, load: Load) -> Verdict {
     const ROUNDS: usize = 5;
-    let (mut run, mounts) = start_with(seed, linux, level, cache_bytes(seed));
+    let (mut run, mounts) = start_with(seed, linux, Level::OWN, cache_bytes(seed));
     let mut random = Random::new(seed);
     let size = PAGE + random.below(4 * PAGE);
     let stride = [4, 48, 400][random.below(3) as usize];
@@ -144,10 +141,5 @@ fn interleave(seed: u64, linux: Linux, load: Load, level: Level) -> Verdict {
 
 #[test]
 fn interleaved_bytes_survive() {
-    for_seeds(20, |seed, linux, load| interleave(seed, linux, load, Level::OWN));
-}
-
-#[test]
-fn interleaved_bytes_survive_in_an_older_cluster() {
-    for_seeds(10, |seed, linux, load| interleave(seed, linux, load, OLD_LEVEL));
+    for_seeds(20, interleave);
 }

@@ -76,8 +76,7 @@ fn start_mounts<const N: usize>(
     let speed = Speed { latency_ns: 20_000, jitter_ns: 100_000, ns_per_byte: 1 };
     let (nodes, zones) = (vec![256 << 20; 3], vec![""; 3]);
     let plan = Plan::basic(seed).without_faults();
-    let plan =
-        Plan { nodes, zones, clients: N, mounts: true, older_nodes, older_level, speed, ..plan };
+    let plan = Plan { nodes, zones, clients: N, mounts: true, older_nodes, speed, ..plan };
     let mut run = Run::new(if seed % 7 == 4 { plan.with_workers() } else { plan }, None);
     run.world.cache_bytes = cache_bytes;
     run.form();

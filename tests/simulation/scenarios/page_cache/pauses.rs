@@ -50,7 +50,7 @@ impl Scene {
     /// The first mount has cached the first `cached` bytes before it maps them.
     fn new(seed: u64, linux: Linux, cache_bytes: Option<usize>, cached: u64) -> Self {
         let mut random = Random::new(seed);
-        let level = if random.below(4) == 0 { Level::new(28) } else { Level::OWN };
+        let level = if random.below(4) == 0 { Level::OLDEST } else { Level::OWN };
         let (mut run, mounts) = start_with(seed, linux, level, cache_bytes);
         let unrelated = create_with(&mut run, mounts[1], "unrelated", b"old");
         create_with(&mut run, mounts[1], "array", &[OLD; SIZE]);

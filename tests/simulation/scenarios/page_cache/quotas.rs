@@ -102,7 +102,7 @@ fn expect_claims(count: u64, test: impl Fn(u64, Linux) -> bool) {
 fn a_recall_that_its_own_write_blocks_keeps_all_rows() {
     expect_claims(20, |seed, linux| {
         let mut random = Random::new(seed);
-        let level = if random.below(5) == 0 { Level::new(29) } else { Level::OWN };
+        let level = if random.below(5) == 0 { Level::OLDEST } else { Level::OWN };
         let (mut run, mounts, _) = start_at_the_limit(seed, linux, level);
         let (file, _) = run_job(&mut run, mounts[0], async |kernel| {
             let (file, mapping) = map_as_writer(&kernel).await?;

@@ -10,7 +10,6 @@ use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::namespace::{SetAttributes, WriteAt};
 use dfs_test_support::seeds;
 use libc::{O_DIRECT, O_RDONLY, O_RDWR, O_WRONLY};
@@ -108,9 +107,7 @@ fn interrupt(run: &mut Run, mounts: [Pid; 2], random: &mut Random) {
 /// Returns the safeguards that the mounts have needed.
 pub fn update_array(seed: u64, linux: Linux, load: Load, trouble: Trouble) -> Vec<&'static str> {
     let mut random = Random::new(seed);
-    // Nodes without a grace period revoke a silent mount after 4 s, whatever the mount does.
-    let older_level = if trouble == Trouble::Outages { PATIENCE_SINCE } else { Level::new(26) };
-    let level = if random.below(5) == 0 { older_level } else { Level::OWN };
+    let level = if random.below(5) == 0 { Level::OLDEST } else { Level::OWN };
     let (mut run, mounts) = start_with(seed, linux, level, Some(128 << 10 << random.below(4)));
     if trouble == Trouble::TwinsEvictedEarly {
         mounts.into_iter().for_each(|mount| run.world.mount(mount).evict_twins_early());

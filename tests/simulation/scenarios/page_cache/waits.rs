@@ -101,7 +101,7 @@ async fn lock_and_close(kernel: &Kernel, file: OpenFile, pause: Duration) -> Res
 }
 
 fn wait_for_silent_mount(seed: u64, linux: Linux, waiter: Waiter) {
-    let level = if seed % 4 == 3 { Level::new(29) } else { Level::OWN };
+    let level = if seed % 4 == 3 { Level::OLDEST } else { Level::OWN };
     let (mut run, [silent, healthy]) = start_with(CACHING_SEED + 6 * seed, linux, level, None);
     let ino = create_with(&mut run, healthy, "array", &[1; SIZE as usize]);
     create_with(&mut run, healthy, "lock", b"-");

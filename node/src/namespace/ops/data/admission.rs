@@ -15,7 +15,6 @@
 use std::collections::BTreeMap;
 
 use dfs_proto::cluster::capacity::overwrite_headroom;
-use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::limits;
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::status::Status;
@@ -136,7 +135,7 @@ impl Namespace {
         change: ChargeChange,
         cost: Cost,
     ) -> Result<u64, Status> {
-        if self.level() < REWRITES_SINCE || plan.is_acknowledged || plan.waiting_reservation > 0 {
+        if plan.is_acknowledged || plan.waiting_reservation > 0 {
             return self.admit_by_kind(plan, change, cost);
         }
         let growth = cost.growth;
@@ -270,16 +269,14 @@ impl Namespace {
         before
     }
 
-    /// The rule for buffered writes and for the compactions that they wait for. Below
-    /// [`REWRITES_SINCE`], it applies to all changes.
+    /// The rule for buffered writes and for the compactions that they wait for.
     fn admit_by_kind(&self, plan: &Plan, change: ChargeChange, cost: Cost) -> Result<u64, Status> {
         if cost.record_growth > 0 && !plan.reserved_by_session && plan.waiting_reservation == 0 {
             self.check_change_limit()?;
         }
         let growth = cost.growth;
         if cost.is_preallocated {
-            let padded = if self.level() >= REWRITES_SINCE { growth } else { 0 };
-            return Ok(padded.max(cost.record_growth.max(0) as u64));
+            return Ok(growth.max(cost.record_growth.max(0) as u64));
         }
         let available = if plan.reserved_by_session {
             self.allowed_bytes(Allowance::Promised)

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::{REWRITES_SINCE, SEALED_SLOTS_SINCE};
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::status::Status;
@@ -107,14 +106,14 @@ impl Namespace {
 
     /// The space that preallocated slots keep for their deduplicated data.
     pub(in crate::namespace) fn repeated_charge(&self) -> u64 {
-        if self.level() >= REWRITES_SINCE { self.store.preallocated().repeated_bytes } else { 0 }
+        self.store.preallocated().repeated_bytes
     }
 
     /// Adds the plan's effect on [`Self::repeated_charge`], which acts like reserved extents.
     pub(super) fn add_repeated(&self, plan: &Plan, claims: &Claims, change: &mut ChargeChange) {
         let mut growths: BTreeMap<ChunkHash, i64> = BTreeMap::new();
         for (index, new) in &plan.slots {
-            if new.is_preallocated && self.level() >= REWRITES_SINCE {
+            if new.is_preallocated {
                 let old = self.store.slot(plan.ino, *index).unwrap_or_default();
                 let old = old.preallocated_chunk_bytes().map(|(hash, bytes)| (hash, -bytes));
                 for (hash, bytes) in old.chain(new.preallocated_chunk_bytes()) {
@@ -217,7 +216,7 @@ impl Namespace {
             if !is_first {
                 return Ok(base);
             }
-            if zero || self.level() < SEALED_SLOTS_SINCE {
+            if zero {
                 return Err(Status::Busy);
             }
             let reached = self.reserve_some_holes(plan, index, from, until).ok_or(Status::Busy)?;

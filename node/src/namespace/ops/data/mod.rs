@@ -17,8 +17,6 @@ pub(in crate::namespace) use copy::CopyRange;
 pub(in crate::namespace) use plan::Purpose;
 
 use dfs_proto::cluster::capacity::writeback_charge;
-use dfs_proto::internal::SEALED_SLOTS_SINCE;
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, SessionId, Timestamp};
@@ -31,9 +29,6 @@ use crate::namespace::SUSPENDED;
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::{ChunkRecord, Slot, check_set_attributes};
 use plan::Plan;
-
-/// From this level on, a compaction that buffered writes wait for may exceed the capacity.
-const AWAITED_COMPACTION_SINCE: Level = Level::new(25);
 
 /// The slot that a compaction rewrites, and the version that it must still have.
 #[derive(Clone, Copy)]
@@ -208,7 +203,7 @@ impl Namespace {
         let must_yield = is_delegated && !is_sealed;
         if must_yield || old.version != at.version {
             // A client takes `Conflict` for progress, which a full slot makes only if it is sealed.
-            let may_starve = is_full && !is_sealed && self.level() >= SEALED_SLOTS_SINCE;
+            let may_starve = is_full && !is_sealed;
             return Err(if may_starve { Status::Busy } else { Status::Conflict });
         }
         if patches.len() > limits::SLOT_EXTENTS_MAX || !covers(patches, &old, at.index, file.size) {
@@ -242,7 +237,7 @@ impl Namespace {
         }
         // A full slot takes no more writes, so a session with a reservation may have buffered
         // writes that wait for this compaction.
-        if is_full && self.level() >= AWAITED_COMPACTION_SINCE {
+        if is_full {
             plan.waiting_reservation = self.reserved(session);
         }
         let was_compressed = old.chunks().any(|hash| self.should_be_compressed(&hash));

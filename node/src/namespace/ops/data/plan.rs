@@ -4,8 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::compression::COMPRESSION_SINCE;
-use dfs_proto::internal::REWRITES_SINCE;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, InodeId};
@@ -141,21 +139,18 @@ impl Namespace {
             }
             let mut slot = stored.into_owned();
             slot.version = plan.file.layout;
-            // The slot may have been preallocated before the cluster's level was raised.
-            slot.is_preallocated |=
-                slot.reserved().extents > 0 && self.level() >= COMPRESSION_SINCE;
+            // A slot that a release before 0.2.0 has preallocated lacks the flag.
+            slot.is_preallocated |= slot.reserved().extents > 0;
             slot
         })
     }
 
     /// Marks a planned slot as preallocated, so that its chunks are charged in full.
     pub(super) fn plan_preallocated(&self, plan: &mut Plan, index: u64) {
-        if self.level() >= COMPRESSION_SINCE {
-            plan.change_slot(index, |slot, references| {
-                slot.is_preallocated = true;
-                slot.chunks().for_each(|hash| _ = references.entry(hash).or_default());
-            });
-        }
+        plan.change_slot(index, |slot, references| {
+            slot.is_preallocated = true;
+            slot.chunks().for_each(|hash| _ = references.entry(hash).or_default());
+        });
     }
 
     /// Adds a write to the plan. Returns the offset at which it starts: for an append, the previous
@@ -193,9 +188,7 @@ impl Namespace {
             plan.change_slot(index, |slot, references| match content {
                 // Zeros written into preallocated space leave it preallocated, so that a later
                 // write there cannot run out of space.
-                None if slot.is_preallocated && self.level() >= REWRITES_SINCE => {
-                    slot.zero_keeping_space(start, end, references)
-                }
+                None if slot.is_preallocated => slot.zero_keeping_space(start, end, references),
                 None => slot.zero(start, end, references),
                 content => slot.splice(start, end, content, references),
             });
@@ -255,7 +248,7 @@ impl Namespace {
         let claimed = self.check_claims(claims, &plan.references, replicas, plan.is_journaled);
         // A client that finds the nodes full commits without receipts. Checking those last tells it
         // whether the change fits, so `MissingReceipts` is its grant for `Request::PutGranted`.
-        if claimed != Err(Status::MissingReceipts) || self.level() < REWRITES_SINCE {
+        if claimed != Err(Status::MissingReceipts) {
             claimed?;
         }
         let mut change = plan.charge_change(|bytes| replicas.charge(bytes, self.map()));

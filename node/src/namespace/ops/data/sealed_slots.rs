@@ -6,7 +6,6 @@
 //! with `Busy`. Each refused client compacts it, and the first to commit wins. A seal follows from
 //! the slot's state, so it needs no owner and no timeout.
 
-use dfs_proto::internal::SEALED_SLOTS_SINCE;
 use dfs_proto::limits::{COMPACTED_EXTENTS_MAX, SLOT_BYTES, SLOT_EXTENTS_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Patch, WriteAt};
@@ -20,7 +19,6 @@ impl Namespace {
     pub(super) fn is_sealed(&self, plan: &Plan, index: u64) -> bool {
         let Some(slot) = self.store.slot(plan.ino, index) else { return false };
         if slot.extents().len() <= COMPACTED_EXTENTS_MAX
-            || self.level() < SEALED_SLOTS_SINCE
             || plan.file.is_slot_truncated(index, slot.created_layout)
         {
             return false;

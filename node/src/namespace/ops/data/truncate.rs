@@ -10,7 +10,6 @@ use std::borrow::Cow;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::library::LIBRARY_SESSIONS_SINCE;
 use dfs_proto::wire::namespace::OpReply;
 
 use super::plan::Plan;
@@ -107,9 +106,7 @@ impl Namespace {
             }
             let (blocks, next) = self.free_slots(ino, 0, &mut visits, |_| true);
             if next.is_some() || !self.free_xattrs(ino, &mut visits) {
-                if self.level() >= LIBRARY_SESSIONS_SINCE {
-                    self.header.partly_freed.insert(ino);
-                }
+                self.header.partly_freed.insert(ino);
                 self.store.update_inode(ino, |inode| {
                     if let Some(file) = inode.file_mut() {
                         file.blocks -= blocks;

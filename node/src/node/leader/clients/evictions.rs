@@ -17,7 +17,6 @@ use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::patience::PATIENCE_SINCE;
 use dfs_proto::wire::namespace::{Op, WriteIf};
 
 use super::open_files::OpenFiles;
@@ -146,13 +145,7 @@ impl Evictions {
             let delays_garbage = needs_garbage_freed && !open_files.has_reclaimed(session);
             let may_hold_space = self.memory != ChunkMemory::Ample || delays_garbage;
             let is_cheap = is_stateless && (may_hold_space || namespace.is_reconnecting(session));
-            let has_staged = if namespace.level() >= PATIENCE_SINCE {
-                namespace.has_staged(session)
-            } else {
-                is_stateless
-                    && io.absent_clients.has_exited(now, session)
-                    && open_files.opened_by(session).any(|ino| namespace.is_orphan(ino))
-            };
+            let has_staged = namespace.has_staged(session);
 
             let is_wanted = is_clogged || is_crowded || is_cheap || has_staged;
             is_wanted && leases.may_revoke(io, namespace, session)

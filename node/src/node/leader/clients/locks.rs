@@ -129,7 +129,7 @@ impl LockQueues {
         let Some(mode) = lock.mode else { return true };
         let owner = owner_of(session, lock);
         let namespace = &metadata.namespace;
-        if namespace.is_lock_delegation(owner) {
+        if owner.is_delegation() {
             let is_wanted = self.queues.contains_key(&ino) || self.recalled.contains_key(&ino);
             let may_grant = !is_wanted && namespace.has_room_for_lock_delegation(ino);
             if !may_grant {
@@ -317,7 +317,7 @@ fn revoke_expired_locks(
     let namespace = &metadata.namespace;
     let mut losers = BTreeSet::new();
     for held in namespace.lock_blockers(ino, owner, range, mode).map(|lock| lock.owner) {
-        let is_delegation = namespace.is_lock_delegation(held);
+        let is_delegation = held.is_delegation();
         let is_own_delegation = is_delegation && held.session == owner.session;
         let state = namespace.session(held.session).map(|record| record.state);
         if is_own_delegation || state != Some(SessionState::Expired) {

@@ -1,19 +1,14 @@
 //! Lists the [mounts at risk](dfs_proto::wire::internal::mount_risks), from the log's record and
 //! this leader's leases.
 
-use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountAtRisk, MountState, Risk};
+use dfs_proto::wire::internal::mount_risks::{MountAtRisk, MountState, Risk};
 
 use crate::namespace::{Namespace, SessionState};
 use crate::node::io::Io;
 use crate::node::leader::coherence::leases::Leases;
 
-/// Errors: `NotSupported` if the cluster's level keeps no record.
-pub fn list(io: &Io, namespace: &Namespace, leases: &Leases) -> Result<Vec<MountAtRisk>, Status> {
-    if namespace.level() < MOUNT_RISKS_SINCE {
-        return Err(Status::NotSupported);
-    }
+pub fn list(io: &Io, namespace: &Namespace, leases: &Leases) -> Vec<MountAtRisk> {
     let risks = namespace.mount_risks();
     let mut buffering = namespace.writing_sessions();
     buffering.extend(namespace.store_claims().map(|(_, claimant)| claimant));
@@ -40,5 +35,5 @@ pub fn list(io: &Io, namespace: &Namespace, leases: &Leases) -> Result<Vec<Mount
     for (session, process) in risks.lost() {
         add(*session, process.clone(), MountState::Lost);
     }
-    Ok(mounts)
+    mounts
 }

@@ -7,12 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, SessionId};
-use dfs_proto::wire::internal::mount_risks::{MOUNT_RISKS_SINCE, MountOrigin, MountProcess};
+use dfs_proto::wire::internal::mount_risks::{MountOrigin, MountProcess};
 use dfs_proto::wire::internal::patience::AwaitedClient;
 use dfs_proto::wire::internal::sessions::{
     ClientDescription, ClientOrigin, HeldLock, RemovedFiles, SessionReport,
@@ -24,8 +23,6 @@ use crate::node::leader::coherence::leases::Leases;
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 
-/// Mounts of earlier releases can overwrite synced data with stale pages.
-const SAFE_MOUNTS_SINCE: Level = Level::new(25);
 /// Maximum number of locks per session in a list of all sessions.
 const LISTED_LOCKS_MAX: usize = 16;
 /// A status report names this many awaited clients.
@@ -77,10 +74,7 @@ impl Roster {
         let may_block_others = namespace.session(session).is_some_and(|record| record.is_caching)
             || namespace.lock_count(session) > 0;
 
-        if namespace.level() >= MOUNT_RISKS_SINCE
-            && may_block_others
-            && namespace.mount_risks().is_new(session, address, report)
-        {
+        if may_block_others && namespace.mount_risks().is_new(session, address, report) {
             let host_name = description.host_name.clone();
             let process = MountProcess { host_name, pid: description.pid };
             let origin = MountOrigin { process, address: address.into() };
@@ -91,13 +85,6 @@ impl Roster {
 
     pub fn end(&mut self, session: SessionId) {
         self.origins.remove(&session);
-    }
-
-    /// The number of reachable mounts that can overwrite data.
-    pub fn old_mounts(&self, namespace: &Namespace) -> u64 {
-        let old = self.origins.iter().filter(|(_, origin)| origin.level < SAFE_MOUNTS_SINCE);
-        let records = old.filter_map(|(session, _)| namespace.session(*session));
-        records.filter(|it| it.is_caching && it.state == SessionState::Open).count() as u64
     }
 
     /// Lists the sessions other than `requester`: all of them, or those that may have locks on
@@ -214,7 +201,7 @@ fn locks_on(
                 kind: lock.owner.kind,
                 mode: lock.mode,
                 range: lock.range,
-                pid: (!namespace.is_lock_delegation(lock.owner)).then_some(lock.pid),
+                pid: (!lock.owner.is_delegation()).then_some(lock.pid),
             });
         }
     }

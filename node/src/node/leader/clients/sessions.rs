@@ -14,7 +14,7 @@ use dfs_proto::types::{RequestNumber, SessionId};
 use dfs_proto::wire::internal::Suspension;
 use dfs_proto::wire::message::Response;
 
-use crate::namespace::{Command, SUSPENDED, SUSPENSION_SINCE, SessionState};
+use crate::namespace::{Command, SUSPENDED, SessionState};
 use crate::node::io::Io;
 use crate::node::leader::coherence::caching::Caching;
 use crate::node::leader::coherence::leases::LEASE_EXPIRES_AFTER;
@@ -93,17 +93,14 @@ pub fn report_suspension(
     session: SessionId,
     suspension: Suspension,
 ) -> Result<Response, Status> {
-    // After a partition, renewals arrive on links that the client has closed meanwhile. The level
-    // of such a link is unknown, so leave the decision to the next renewal.
+    // After a partition, renewals arrive on links that the client has closed meanwhile.
     if !io.is_link_open(link) {
         return Err(SUSPENDED);
     }
-    if io.level_of(link) >= SUSPENSION_SINCE
-        && suspension.revoked.len() <= limits::SESSION_WRITERS_MAX
-    {
+    if suspension.revoked.len() <= limits::SESSION_WRITERS_MAX {
         return Ok(Response::Suspended(suspension));
     }
-    let command = metadata.namespace.abort_command(session);
+    let command = Command::AbortSession(session);
     metadata.propose_task(io, LeaderTask::Evict(session), command);
     Err(SUSPENDED)
 }
@@ -121,7 +118,7 @@ pub fn expire(
         let silence = caching.leases.silence(io.now, session);
         match record.state {
             _ if silence > LEASE_EXPIRES_AFTER && caching.leases.is_canceled(session) => {
-                tasks.push((LeaderTask::Evict(session), metadata.namespace.abort_command(session)))
+                tasks.push((LeaderTask::Evict(session), Command::AbortSession(session)))
             }
             SessionState::Open if silence > LEASE_EXPIRES_AFTER => {
                 tasks.push((LeaderTask::Expire(session), Command::ExpireSession { session }))

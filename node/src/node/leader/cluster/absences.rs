@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity::capacity;
-use dfs_proto::cluster::map::{MemberState, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::MemberState;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
@@ -41,7 +41,7 @@ impl Absences {
             .map(|(node, _)| *node)
             .find(|&node| !repair.may_need(namespace, node) && has_space_without(namespace, node));
         // A signalled leader may be waiting for this member, or it would shut the cluster down.
-        let may_retire = namespace.level() >= RETIREMENT_SINCE && !io.is_signalled;
+        let may_retire = !io.is_signalled;
         if let Some(node) = retirable.filter(|_| may_retire) {
             metadata.propose_task(io, LeaderTask::Retire, Command::Retire(node));
         }

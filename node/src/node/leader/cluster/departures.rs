@@ -19,9 +19,9 @@ use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 
 use super::saves::Saves;
-use super::turns::{choose_turn, may_drain_for_good};
+use super::turns::choose_turn;
 use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};
-use crate::node::config::{InjectedBug, LOGGED_SHUTDOWN_SINCE, Linger};
+use crate::node::config::{InjectedBug, Linger};
 use crate::node::data::repair::Repair;
 use crate::node::io::{Io, ReplyTo};
 use crate::node::membership::leave::running_peers;
@@ -88,7 +88,7 @@ impl Departures {
         metadata.tasks.run_round_at(io.now);
     }
 
-    /// The shutdown, if one has begun. Below `LOGGED_SHUTDOWN_SINCE`, only the leader knows of it.
+    /// The shutdown, if one has been proposed.
     pub fn shutdown(&self, namespace: &Namespace) -> Option<Shutdown> {
         namespace.shutdown().or(self.shutdown)
     }
@@ -195,13 +195,6 @@ impl Departures {
             Command::SetMember(Member { state: MemberState::Leaving, ..member.clone() })
         };
         let namespace = &metadata.namespace;
-        if namespace.level() < LOGGED_SHUTDOWN_SINCE {
-            let mut waiting = signalled.iter().filter(|member| member.state == MemberState::Live);
-            if let Some(next) = waiting.find(|one| may_drain_for_good(metadata, &signalled, one)) {
-                self.propose(io, metadata, drain(next));
-            }
-            return;
-        }
         let usage = namespace.usage();
         let staying = || self.staying.iter().filter_map(|&node| io.map.member(node));
         let has_successors = (usage.referenced_chunks == 0 || staying().any(Member::takes_chunks))
@@ -272,12 +265,11 @@ impl Departures {
         repair: &Repair,
         saves: &mut Saves,
     ) {
-        let is_logged = metadata.namespace.level() >= LOGGED_SHUTDOWN_SINCE;
         let is_requested = io.now < self.shutdown_requested_until;
         let step = match self.shutdown(&metadata.namespace).map(|shutdown| shutdown.step) {
             None if !is_requested && !self.has_lingered(io, metadata, repair) => return,
-            None if is_logged => ShutdownStep::Closed,
-            None | Some(ShutdownStep::Closed) => ShutdownStep::Released,
+            None => ShutdownStep::Closed,
+            Some(ShutdownStep::Closed) => ShutdownStep::Released,
             Some(ShutdownStep::Released) => return,
         };
         let namespace = &metadata.namespace;
@@ -295,7 +287,7 @@ impl Departures {
             return;
         }
         tracing::info!(?step, "shutting the cluster down");
-        if !is_logged || self.propose(io, metadata, Command::Shutdown(shutdown)) {
+        if self.propose(io, metadata, Command::Shutdown(shutdown)) {
             self.shutdown = Some(shutdown);
         }
     }

@@ -1,7 +1,7 @@
 //! `dfs drain`: marks a member as draining if the cluster can spare it, or retires a dead one.
 
 use dfs_proto::cluster::capacity::{capacity, namespace_charge};
-use dfs_proto::cluster::map::{Member, MemberState, RETIREMENT_SINCE};
+use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
 
@@ -24,9 +24,7 @@ pub(crate) fn on_drain(
     if metadata.namespace.was_removed(node) {
         return io.reply_done(reply_to);
     }
-    let can_retire = metadata.namespace.level() >= RETIREMENT_SINCE;
-    let member = io.map.member(node).filter(|_| can_retire || io.map.is_live(node));
-    let Some(member) = member.cloned() else {
+    let Some(member) = io.map.member(node).cloned() else {
         return metadata.fail(io, reply_to, Status::NotMember);
     };
     if member.state == MemberState::Dead {

@@ -2,8 +2,8 @@
 //! message formats are in use.
 //!
 //! Raising the level locks out nodes of older releases, so the leader normally waits until the
-//! membership has been stable for a while. A new cluster skips this wait, because its first client
-//! needs features of the newer levels, such as 32-bit inode numbers. Nodes of older releases may
+//! membership has been stable for a while. A new cluster skips this wait, so that its first client
+//! gets the features of the newer level. Nodes of the previous release may
 //! join until that client asks to open a session. The leader then holds the request until it has
 //! corrected the cluster clock and raised the level to the highest that all members support.
 
@@ -113,7 +113,7 @@ impl FirstClients {
             // is known from the handshake. Otherwise assume the lowest level.
             None => match io.leader_level {
                 Some((leader, level)) if leader == member.id => Some(common.min(level)),
-                _ => Some(Level::FIRST),
+                _ => Some(Level::OLDEST),
             },
         })
     }
@@ -174,7 +174,7 @@ fn needs_dead_members(namespace: &Namespace, storage: &Storage) -> bool {
     storage.repair.report().weak_chunks > 0 && dead.any(|member| namespace.chunks_on(member.id) > 0)
 }
 
-fn propose(io: &Io, metadata: &mut MetadataStore, level: Level) {
+pub(super) fn propose(io: &Io, metadata: &mut MetadataStore, level: Level) {
     if level > metadata.namespace.level() {
         let command = Command::Raise(Raise { level, epoch: metadata.namespace.map().epoch });
         metadata.propose_task(io, LeaderTask::RaiseLevel, command);

@@ -15,8 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity::chunk_charge;
-use dfs_proto::cluster::map::{DATA_NODES_SINCE, Member, MemberState, NAMESPACE_BYTES_MIN};
-use dfs_proto::level::Level;
+use dfs_proto::cluster::map::{Member, MemberState, NAMESPACE_BYTES_MIN};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ChunkHash, Epoch, NodeId, Term};
@@ -40,9 +39,6 @@ use crate::raft::RaftGroup;
 
 /// A heartbeat times out after this long, and the next one is sent.
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
-
-/// Data nodes below this protocol level consider the leader dead if it skips heartbeats.
-const FEWER_HEARTBEATS_SINCE: Level = Level::new(20);
 
 /// For this long after declaring a member dead, the leader assumes that the member may return, as
 /// after a network outage.
@@ -123,7 +119,6 @@ struct NamespaceSize {
     bytes_max: u64,
     /// Whether there are fewer than three live, non-draining metadata nodes.
     is_scarce: bool,
-    level: Level,
 }
 
 impl NamespaceSize {
@@ -146,7 +141,7 @@ impl NamespaceSize {
     fn fits(&self, member: &Member, has_log: bool, free: Option<u64>) -> Option<bool> {
         // Tolerate the small memory differences between machines of the same model.
         let with_tolerance = |bytes: u64| bytes + bytes / 8;
-        let share = share_of(member, self.level);
+        let share = share_of(member);
         let usable = member.memory / 4 * 3;
         let fits_share = if has_log || self.is_scarce {
             with_tolerance(share) >= self.bytes && (self.is_scarce || usable >= self.bytes)
@@ -412,8 +407,6 @@ impl Members {
         let mut to_ping = Vec::new();
         let mut dead = Vec::new();
         let next_heartbeat = metadata.group.as_ref().map_or(now, RaftGroup::next_heartbeat);
-        let may_skip_heartbeats =
-            is_fully_replicated && metadata.namespace.level() >= FEWER_HEARTBEATS_SINCE;
         for &node in others.keys().filter(|node| is_live(node)) {
             // Count only part of the predecessor's silence before this term: if it was briefly
             // partitioned, it needs time to respond to the new leader.
@@ -440,7 +433,7 @@ impl Members {
             {
                 dead.push(node);
             } else if !contact.is_pinging && now >= contact.ping_at {
-                let skips_heartbeat = may_skip_heartbeats
+                let skips_heartbeat = is_fully_replicated
                     && self.data_nodes.contains(&node)
                     && others[&node] == MemberState::Live;
                 contact.extra_delay = limits::HEARTBEAT_INTERVAL * skips_heartbeat.into();
@@ -501,14 +494,12 @@ impl Members {
             return;
         }
         let current = group.configuration().clone();
-        let allows_data_nodes = metadata.namespace.level() >= DATA_NODES_SINCE;
         let in_group = io.map.members.iter().filter(|peer| current.contains(peer.id));
         let size = NamespaceSize {
             bytes: metadata.namespace.usage().namespace_bytes,
             bytes_max: metadata.namespace.limits().namespace_bytes_max,
             is_scarce: in_group.filter(|peer| peer.state == MemberState::Live).count()
                 < limits::VOTERS,
-            level: metadata.namespace.level(),
         };
         let preferred_voter_share = io.map.preferred_voter_share();
         let mut members = Vec::new();
@@ -534,7 +525,7 @@ impl Members {
                 self.contacts.get(&member.id).filter(|contact| contact.alive_at.is_some());
             let free = answered.and_then(|contact| contact.load.free_bytes);
             let fits = size.fits(member, current.contains(member.id), free);
-            let has_space = !allows_data_nodes || fits != Some(false);
+            let has_space = fits != Some(false);
             let has_chunks = metadata.namespace.chunks_on(member.id) > 0;
             members.push(MemberStatus {
                 node: member.id,
@@ -548,7 +539,7 @@ impl Members {
                 replaceable,
                 awaited,
                 has_space,
-                is_space_unknown: allows_data_nodes && fits.is_none(),
+                is_space_unknown: fits.is_none(),
                 large: has_space && member.is_preferred_voter(preferred_voter_share),
                 halted: answered.is_none_or(|contact| contact.load.metadata_report.is_halted),
                 // Until the member has responded to this leader, assume that it has discarded its
@@ -568,7 +559,7 @@ impl Members {
         // it. If that node dies, the others can safely start over.
         let wanted = TargetSize {
             voters: if io.map.is_forming() { 1 } else { io.map.voters_max() },
-            metadata_nodes: if allows_data_nodes { io.config.metadata_nodes } else { usize::MAX },
+            metadata_nodes: io.config.metadata_nodes,
             may_change_id: storage.repair.is_complete() && io.map.replicas_needed() > 1,
         };
         let (voters, learners) = plan_configuration(io.id, &current, &members, wanted);
@@ -602,20 +593,15 @@ mod tests {
     fn namespace_fit_has_hysteresis() {
         let gib = |tenths: u64| (tenths << 30) / 10;
         let fits = |memory: u64, bytes: u64, has_log: bool, free: Option<u64>| {
-            let size = NamespaceSize {
-                bytes: gib(bytes),
-                bytes_max: 16 << 30,
-                is_scarce: false,
-                level: Level::FIRST,
-            };
+            let size = NamespaceSize { bytes: gib(bytes), bytes_max: 16 << 30, is_scarce: false };
             size.fits(&member(memory << 30), has_log, free.map(|free| free << 30))
         };
         let may_fetch = |bytes: u64, free: u64| fits(8, bytes, false, Some(free)).unwrap();
-        assert!(may_fetch(9, 8) && !may_fetch(11, 8));
+        assert!(may_fetch(19, 8) && !may_fetch(21, 8));
         assert!(!may_fetch(9, 0), "a node without free memory cannot fetch the namespace");
         assert_eq!(fits(8, 9, false, None), None, "free memory is unknown");
-        assert_eq!(fits(8, 20, true, None), Some(true));
-        assert_eq!(fits(8, 23, true, None), Some(false), "too large for an 8 GiB node");
+        assert_eq!(fits(8, 40, true, None), Some(true));
+        assert_eq!(fits(8, 46, true, None), Some(false), "too large for an 8 GiB node");
         assert_eq!(
             fits(64, 150, false, Some(64)),
             Some(true),
@@ -631,12 +617,7 @@ mod tests {
     #[test]
     fn tiny_node_is_limited_by_its_memory() {
         let fits = |mib: u64, has_log: bool| {
-            let size = NamespaceSize {
-                bytes: mib << 20,
-                bytes_max: 1 << 30,
-                is_scarce: false,
-                level: Level::FIRST,
-            };
+            let size = NamespaceSize { bytes: mib << 20, bytes_max: 1 << 30, is_scarce: false };
             size.fits(&member(40 << 20), has_log, Some(40 << 20)).unwrap()
         };
         assert!(fits(30, true) && !fits(31, true) && fits(15, false) && !fits(16, false));
@@ -646,12 +627,7 @@ mod tests {
     fn tolerates_small_memory_differences() {
         let memory = (64 << 30) - 4096;
         let free = Some(60 << 30);
-        let mut size = NamespaceSize {
-            bytes: 9 << 30,
-            bytes_max: 16 << 30,
-            is_scarce: false,
-            level: Level::FIRST,
-        };
+        let mut size = NamespaceSize { bytes: 9 << 30, bytes_max: 16 << 30, is_scarce: false };
         assert_eq!(size.fits(&member(memory), false, free), Some(true));
         // Writes to existing files can grow the namespace to twice its limit.
         size.bytes = 31 << 30;
@@ -660,12 +636,7 @@ mod tests {
 
     #[test]
     fn small_node_qualifies_if_metadata_nodes_are_scarce() {
-        let mut size = NamespaceSize {
-            bytes: 2 << 30,
-            bytes_max: 16 << 30,
-            is_scarce: false,
-            level: Level::FIRST,
-        };
+        let mut size = NamespaceSize { bytes: 3 << 30, bytes_max: 16 << 30, is_scarce: false };
         let fits =
             |size: &NamespaceSize, free: u64| size.fits(&member(8 << 30), false, Some(free << 30));
         assert_eq!(fits(&size, 8), Some(false));

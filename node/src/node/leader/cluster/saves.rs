@@ -15,13 +15,11 @@ use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId};
-use dfs_proto::wire::internal::saves::{
-    COPIES_SINCE, Order, SAVES_SINCE, SaveId, SaverReport, SavesReport, SavesState, Task,
-};
+use dfs_proto::wire::internal::saves::{Order, SaveId, SaverReport, SavesReport, SavesState, Task};
 use dfs_proto::wire::message::{RepairReport, Request};
 
 use super::final_save::FinalSave;
-use crate::namespace::{Command, Namespace, Raise, Shutdown, ShutdownStep};
+use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};
 use crate::node::io::{Io, Purpose};
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
@@ -75,7 +73,7 @@ fn missed_save<'a>(
 
 fn wants_copies(namespace: &Namespace) -> bool {
     let state = namespace.saves();
-    namespace.level() >= COPIES_SINCE && state.base.is_some() && !state.newest.name.is_empty()
+    state.base.is_some() && !state.newest.name.is_empty()
 }
 
 fn is_failing(report: &SaverReport) -> bool {
@@ -136,7 +134,7 @@ impl Saves {
     pub fn refuses_clients(&self, namespace: &Namespace) -> bool {
         let state = namespace.saves();
         let is_closing = state.version == 0 && self.savers(namespace.map()).next().is_some();
-        state.is_closed || is_closing && namespace.level() >= SAVES_SINCE
+        state.is_closed || is_closing
     }
 
     /// Called periodically. Brings the replicated state up to date with the reports.
@@ -166,15 +164,6 @@ impl Saves {
             }
         }
         let is_founding = is_founding(namespace, founding);
-        if namespace.level() < SAVES_SINCE {
-            if is_founding && map.is_live(io.id) {
-                // Any higher level could lock out a listed node. The restore's session is the
-                // cluster's first, and so raises it to what all members support.
-                let raise = Raise { level: SAVES_SINCE, epoch: map.epoch };
-                metadata.propose_task(io, LeaderTask::RaiseLevel, Command::Raise(raise));
-            }
-            return;
-        }
         let mut next = state.clone();
         if is_founding {
             (next.savers, next.is_closed) = (founding.iter().cloned().collect(), true);
@@ -229,9 +218,7 @@ impl Saves {
             next.saved = Some(namespace.applied());
         }
         (next.base, next.is_closed) = (Some(save.name.clone()), false);
-        if namespace.level() >= COPIES_SINCE {
-            next.base_warning = report.notes.warning.clone();
-        }
+        next.base_warning = report.notes.warning.clone();
         if save.name >= next.newest.name {
             next.newest = save.clone();
         }

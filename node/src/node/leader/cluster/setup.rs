@@ -2,16 +2,17 @@
 //! current.
 
 use dfs_proto::cluster::map::{ClusterMap, Member, NAMESPACE_BYTES_MIN};
-use dfs_proto::level::Level;
 
-use crate::namespace::{ALL_PACKED_SINCE, Command, SpaceLimits};
+use super::level;
+use crate::namespace::{Command, SpaceLimits};
 use crate::node::config::{InjectedBug, Start};
 use crate::node::io::Io;
 use crate::node::membership::formation::Formation;
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 
-/// Gives a new cluster its ID, its first member and its metadata limits, one command at a time.
+/// Gives a new cluster its level, its ID, its first member and its metadata limits, one command at
+/// a time.
 pub fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &Formation) {
     // The ID is 0 until `CreateCluster` is applied.
     if io.map.cluster.0 == 0 || metadata.namespace.map().cluster.0 == 0 {
@@ -22,6 +23,10 @@ pub fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &Formati
             }
             Start::Peers { .. } | Start::Join(_) => return,
         };
+        let level = formation.founding_level(io.config.level);
+        if level > metadata.namespace.level() {
+            return level::propose(io, metadata, level);
+        }
         let replicas = if io.has_injected_bug(InjectedBug::OneCopy) { 1 } else { replicas };
         let command = Command::CreateCluster { cluster: io.cluster, replicas, awaited };
         return metadata.propose_task(io, LeaderTask::FormCluster, command);
@@ -37,16 +42,16 @@ pub fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &Formati
     }
 }
 
-/// A member's *share*: the memory that it budgets for the namespace. Once all nodes store metadata
-/// compactly and can discard it to make room for a Raft snapshot, that is half of its memory.
-pub(super) fn share_of(member: &Member, level: Level) -> u64 {
-    member.namespace_share().max(if level >= ALL_PACKED_SINCE { member.memory / 2 } else { 0 })
+/// A member's *share*: the memory that it budgets for the namespace. That is half of its memory,
+/// because it can discard the namespace to make room for a Raft snapshot.
+pub(super) fn share_of(member: &Member) -> u64 {
+    member.namespace_share().max(member.memory / 2)
 }
 
-/// Inline data may take an eighth of a node at every level. Beyond that, clients write chunks.
+/// Inline data may take an eighth of a node . Beyond that, clients write chunks.
 fn choose_limits(map: &ClusterMap) -> SpaceLimits {
     SpaceLimits {
-        namespace_bytes_max: limit_from(map, |member| share_of(member, map.level)),
+        namespace_bytes_max: limit_from(map, share_of),
         inline_bytes_max: limit_from(map, Member::namespace_share) / 2,
     }
 }
@@ -97,25 +102,22 @@ mod tests {
             ..ClusterMap::default()
         };
         let before = choose_limits(&map);
-        assert_eq!(before.namespace_bytes_max, 16 << 30);
+        assert_eq!(before.namespace_bytes_max, 32 << 30);
         map.members[0].state = MemberState::Dead;
         map.voters = [2, 3, 4].map(NodeId).into();
         assert_eq!(choose_limits(&map), before);
         map.members.remove(0);
         assert_eq!(
             choose_limits(&map).namespace_bytes_max,
-            2 << 30,
+            4 << 30,
             "with only three members, the small one sets the limit"
         );
         map.members = [(1, 8), (2, 8), (3, 64), (4, 64), (5, 64)].map(member).into();
         map.voters = [1, 2, 3].map(NodeId).into();
         assert_eq!(
-            choose_limits(&map).namespace_bytes_max,
-            2 << 30,
+            choose_limits(&map),
+            SpaceLimits { namespace_bytes_max: 4 << 30, inline_bytes_max: 1 << 30 },
             "the limit must fit the two small voters, which are a majority"
         );
-        map.level = ALL_PACKED_SINCE;
-        let raised = SpaceLimits { namespace_bytes_max: 4 << 30, inline_bytes_max: 1 << 30 };
-        assert_eq!(choose_limits(&map), raised);
     }
 }

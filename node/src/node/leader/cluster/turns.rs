@@ -8,9 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::types::NodeId;
 
-use super::drain::check_removable;
 use crate::namespace::Namespace;
-use crate::node::replication::store::MetadataStore;
 
 /// Returns some but not all of the `signalled` nodes, or none if the others could not stand in
 /// for any. Nodes that are `overdue` have been stopping for so long that they may not come back.
@@ -47,27 +45,6 @@ pub(super) fn choose_turn(
         has_room(namespace, others.iter().copied().filter(|other| !first.contains(&other.id)))
     };
     candidates.into_iter().filter(|first| !failed.contains(first)).find(can_go).unwrap_or_default()
-}
-
-/// Whether a signalled node may start draining in a cluster whose protocol level cannot pause a
-/// drain. Hosts then drain one at a time, unless the cluster can spare them all.
-pub(super) fn may_drain_for_good(
-    metadata: &MetadataStore,
-    signalled: &[&Member],
-    member: &Member,
-) -> bool {
-    let namespace = &metadata.namespace;
-    let members = || namespace.map().members.iter();
-    let draining = members().filter(|other| other.state == MemberState::Leaving);
-    let hosts: BTreeSet<String> = draining.chain([member]).map(Member::host).collect();
-    let is_only_host = members().all(|other| other.host() == member.host());
-    let goes_too = |other: &Member| {
-        other == member
-            || !is_only_host && other.host() == member.host() && signalled.contains(&other)
-    };
-    let others = members().filter(|other| other.state == MemberState::Live && !goes_too(other));
-    hosts.len() == 1 && has_room(namespace, others)
-        || check_removable(metadata, |other| hosts.contains(&other.host())).is_ok()
 }
 
 /// Whether these nodes can hold the namespace and one replica of every chunk.

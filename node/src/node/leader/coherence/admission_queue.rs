@@ -333,11 +333,6 @@ impl AdmissionQueue {
         changes.any(|(_, kept)| !kept.contains(SEARCH_DELEGATION))
     }
 
-    /// Whether a pending operation sets the directory's default ACL.
-    pub fn is_setting_default_acl(&self, directory: InodeId) -> bool {
-        self.changes_to(directory).any(|(_, lock_set)| lock_set.sets_default_acl == Some(directory))
-    }
-
     /// The pending requests for a store claim on the file.
     pub fn claim_requests(&self, ino: InodeId) -> Vec<OpId> {
         let claims = self.changes_to(ino).filter(|(_, lock_set)| lock_set.claims == Some(ino));

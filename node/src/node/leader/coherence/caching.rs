@@ -7,15 +7,14 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
 use dfs_proto::internal::SharingBug;
-use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::internal::search::{SEARCH_DELEGATION, SEARCH_SINCE};
-use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
+use dfs_proto::wire::internal::DATA_DELEGATION;
+use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
@@ -30,7 +29,7 @@ use super::recalls::{OpId, PendingRecall, Waiter, claim_recall};
 use super::reclaims::PendingReclaims;
 use super::releases::Releases;
 use super::silent_holders::{Need, RETRY_GAP, grace_period};
-use crate::namespace::{Command, Namespace, SUSPENSION_SINCE, Session, SessionState};
+use crate::namespace::{Command, Namespace, Session, SessionState};
 use crate::node::config::InjectedBug;
 use crate::node::io::Io;
 use crate::node::replication::store::MetadataStore;
@@ -42,9 +41,6 @@ use crate::raft::RaftGroup;
 /// The table of open files has the same entry limit.
 const DELEGATION_MEMORY_SHARE: u64 = 16;
 const DELEGATION_BYTES: u64 = 64;
-/// From this protocol level on, a leader renews client leases only if a quorum has recently
-/// confirmed its leadership.
-const RENEWALS_ARE_PROVEN: Level = Level::new(15);
 
 /// One term's leases, delegations and admission queue.
 pub struct Caching {
@@ -141,15 +137,6 @@ impl Caching {
                 *keep = keep.with(forgotten);
                 delegations.held(*session, *ino) != forgotten
             });
-        }
-        for (session, item) in &mut recalls {
-            let Recall::Inode { keep, .. } = item else { continue };
-            if io.session_level(*session) < DATA_DELEGATION_SINCE {
-                *keep = keep.without(DATA_DELEGATION);
-            }
-            if !knows_search(io, namespace, *session) {
-                *keep = keep.without(SEARCH_DELEGATION);
-            }
         }
         recalls
     }
@@ -601,7 +588,7 @@ pub fn revoke(
         tracing::warn!(%session, ino, "revoking an unresponsive session's delegation or lock");
     }
     let is_caching = namespace.session(session).is_some_and(|record| record.is_caching);
-    if is_caching && namespace.level() >= SUSPENSION_SINCE {
+    if is_caching {
         let command = Command::Revoke { session, inos };
         metadata.propose_task(io, LeaderTask::Revoke(session, ino), command);
     } else {
@@ -610,12 +597,9 @@ pub fn revoke(
     leases.on_end_proposed(session, metadata.last_index());
 }
 
-/// The latest time at which an earlier leader may have renewed leases. Falls back to the current
-/// time if the cluster may contain older releases.
+/// The latest time at which an earlier leader may have renewed leases.
 fn others_led_until(io: &Io, metadata: &MetadataStore) -> Time {
-    let group =
-        metadata.group.as_ref().filter(|_| metadata.namespace.level() >= RENEWALS_ARE_PROVEN);
-    group.map_or(io.now, RaftGroup::others_led_until)
+    metadata.group.as_ref().map_or(io.now, RaftGroup::others_led_until)
 }
 
 /// The entry limit of the delegation table and of the open file table. It depends on the smallest
@@ -630,11 +614,6 @@ fn table_bytes(namespace: &Namespace) -> usize {
     let voters = map.voters.iter().filter_map(|&voter| map.member(voter));
     let bytes = voters.map(Member::namespace_share).min().unwrap_or(0) / DELEGATION_MEMORY_SHARE;
     usize::try_from(bytes).unwrap_or(usize::MAX)
-}
-
-/// Older nodes would reject a search delegation that the session returns to them.
-fn knows_search(io: &Io, namespace: &Namespace, session: SessionId) -> bool {
-    io.session_level(session).min(namespace.level()) >= SEARCH_SINCE
 }
 
 /// Whether the item recalls the session's write delegation, which only a log entry can end.
@@ -713,7 +692,6 @@ impl Caching {
     /// recall it. It answers `stat`, and the permission checks that a mount cannot tell from one.
     fn grant_with_attributes(
         &mut self,
-        io: &Io,
         namespace: &Namespace,
         session: SessionId,
         ino: InodeId,
@@ -721,7 +699,6 @@ impl Caching {
     ) -> Option<Grant> {
         // The permissions of `.snap` follow those of another inode.
         let may_search = self.busy.is_busy(ino)
-            && knows_search(io, namespace, session)
             && namespace.writer(ino).is_none()
             && !namespace.is_snap_dir(ino)
             && !self.queue.is_changing_itself(ino)
@@ -828,7 +805,7 @@ impl Caching {
                 self.queue.recalls.contention.on_query(session, ino, is_changing);
             }
             match delegation.contains(Delegation::READ) {
-                true => self.grant_with_attributes(io, namespace, session, ino, delegation),
+                true => self.grant_with_attributes(namespace, session, ino, delegation),
                 false => self.grant(namespace, session, ino, delegation),
             }
         };
@@ -884,7 +861,7 @@ impl Caching {
         for directory in lock_set::directories(op) {
             let held = self.delegations.held(session, directory);
             let held = held.without(Delegation::FILES.with(SEARCH_DELEGATION));
-            grants.extend(self.grant_with_attributes(io, namespace, session, directory, held));
+            grants.extend(self.grant_with_attributes(namespace, session, directory, held));
         }
         let replied_ino = match replied {
             OpReply::WriteDelegation { granted: false, .. } => None,
@@ -896,7 +873,7 @@ impl Caching {
             }
             _ => Delegation::READ,
         };
-        let grant = |ino| self.grant_with_attributes(io, namespace, session, ino, delegation);
+        let grant = |ino| self.grant_with_attributes(namespace, session, ino, delegation);
         grants.extend(replied_ino.and_then(grant));
         grants
     }

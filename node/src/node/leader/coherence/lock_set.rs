@@ -8,8 +8,8 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
+use dfs_proto::wire::internal::DATA_DELEGATION;
 use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
-use dfs_proto::wire::internal::{DATA_DELEGATION, DATA_DELEGATION_SINCE};
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
@@ -86,13 +86,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
     let child = |parent: &InodeId, name: &Name| namespace.child(*parent, name);
     // What others may keep if the data stays as it is, and the file loses this many links.
     let data = |ino: InodeId, unlinks: u32| match namespace.attributes(ino) {
-        Ok(file)
-            if file.kind == FileKind::File
-                && file.links > unlinks
-                && namespace.level() >= DATA_DELEGATION_SINCE =>
-        {
-            DATA_DELEGATION
-        }
+        Ok(file) if file.kind == FileKind::File && file.links > unlinks => DATA_DELEGATION,
         _ => Delegation::NONE,
     };
     let contents = |ino: InodeId| Delegation::NAMES.with(data(ino, 0));

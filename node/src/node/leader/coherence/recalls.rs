@@ -14,8 +14,8 @@
 //! A revocation needs a request that is blocked on the recall at that moment. A silent session
 //! keeps everything if its waiters have given up, or have been answered in another way.
 //!
-//! **Non-evicting waiters** never cause a revocation, or the eviction that replaces it at older
-//! protocol levels. `dfs sync` fails instead if a writing mount is partitioned or killed, because
+//! **Non-evicting waiters** never cause a revocation.
+//! `dfs sync` fails instead if a writing mount is partitioned or killed, because
 //! it cannot know that everything is replicated. After a mount is killed, `dfs sync` may fail with
 //! `SilentWriter` for ten minutes, or until someone replaces that mount or uses its files. Forks
 //! (copy-on-write copies of a directory) do not evict either, and a recall that only forks wait for

@@ -6,15 +6,14 @@
 //! its process [has exited](crate::node::absent_clients), or if it has nothing to lose.
 //!
 //! The default period is longer than the timeout of commands and libraries, so the leader asks
-//! waiting clients to keep waiting. A release that cannot be asked gets what it needs at once.
+//! waiting clients to keep waiting.
 
 use std::time::Duration;
 
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::RECALL_PROGRESS_SINCE;
-use dfs_proto::wire::internal::patience::{PATIENCE_SINCE, REVOKE_AFTER};
+use dfs_proto::wire::internal::patience::REVOKE_AFTER;
 
 use super::leases::{LEASE_EXPIRES_AFTER, Leases, Wait};
 use crate::namespace::Namespace;
@@ -38,7 +37,7 @@ pub fn grace_period(io: &Io, namespace: &Namespace, session: SessionId) -> Durat
     if let Some(chosen) = namespace.revoke_delay(session) {
         return chosen;
     }
-    if namespace.level() < PATIENCE_SINCE || io.absent_clients.has_exited(io.now, session) {
+    if io.absent_clients.has_exited(io.now, session) {
         return Duration::ZERO;
     }
 
@@ -83,18 +82,9 @@ impl Leases {
         let grace = grace_period(io, namespace, holder);
         let Some(left) = grace.checked_sub(self.total_silence(io, holder)) else { return true };
 
-        let can_wait_since = match need {
-            Need::Inode => Some(RECALL_PROGRESS_SINCE),
-            Need::Space => Some(PATIENCE_SINCE),
-            Need::Lock => None,
-        };
         // A period that the user has chosen holds even if the calls of others time out meanwhile.
         let is_default = namespace.revoke_delay(holder).is_none();
-        if is_default && let Some(since) = can_wait_since {
-            if io.connected_level(waiter).is_some_and(|level| level < since) {
-                tracing::debug!(%holder, %waiter, ?need, "this client's release cannot wait");
-                return true;
-            }
+        if is_default && !matches!(need, Need::Lock) {
             io.ask_to_wait(waiter);
         }
 

@@ -39,7 +39,7 @@ const MEMORY: u64 = 8 << 20;
 /// Returns `None` if the operation does not apply to the cluster.
 type Operation = fn(&mut Operator) -> Option<()>;
 
-pub const OPERATIONS: [(&str, Operation); 22] = [
+pub const OPERATIONS: [(&str, Operation); 21] = [
     ("cut all power", Operator::cut_all_power),
     ("lose a disk with the power", Operator::lose_disk_with_power),
     ("mount the disks late", Operator::mount_late),
@@ -60,7 +60,6 @@ pub const OPERATIONS: [(&str, Operation); 22] = [
     ("overtake a hung save", Operator::overtake_hung_save),
     ("shrink a disk", Operator::shrink_disk),
     ("cut the power during an upgrade", Operator::cut_power_during_upgrade),
-    ("boot with a release without saves", Operator::boot_with_ancient_release),
     ("stop with a silent mount", Operator::stop_with_silent_mount),
 ];
 

@@ -1,15 +1,11 @@
 //! Restarts of all machines in the middle of a rolling upgrade.
 
-use dfs_proto::wire::internal::saves::{COPIES_SINCE, SAVES_SINCE};
-
 use super::*;
 
 impl Operator {
     /// The cluster starts with an older release, and loses power after some machines are upgraded.
     pub(super) fn cut_power_during_upgrade(&mut self) -> Option<()> {
-        // The model of the saver's child needs this level.
-        let old = self.pick(&Vec::from_iter(COPIES_SINCE.number()..Level::OWN.number()));
-        let old = Level::new(old);
+        let old = Level::OLDEST;
         self.settle();
         self.cut_power(usize::MAX);
         self.site.machines.values_mut().for_each(|machine| machine.settings.level = old);
@@ -32,30 +28,6 @@ impl Operator {
         late.iter().for_each(|&number| self.upgrade(number));
         self.site.expect("the new level", |site| level(site) == Some(Level::OWN));
         Some(())
-    }
-
-    /// A listed machine comes back with a release that knows nothing of saves.
-    pub(super) fn boot_with_ancient_release(&mut self) -> Option<()> {
-        let number = (1..LISTED).find(|it| !self.site.savers.by_machine.contains_key(it))?;
-        self.settle();
-        self.cut_power(usize::MAX);
-        self.machine(number).settings.level = Level::new(SAVES_SINCE.number() - 1);
-        self.boot();
-
-        let reason = format!("{} cannot join because its release is too old", address(number, 0));
-        self.site.expect("the reason in the status", |site| {
-            let mut reports = site.world.nodes().map(|(_, node)| node.report());
-            reports.any(|it| health::sentence(&it, &health::problems(&it, None)).contains(&reason))
-        });
-
-        self.restart_with_own_release(number);
-        self.check_restore();
-        assert_eq!(level(&self.site), Some(Level::OWN), "the restore needs the final level");
-        Some(())
-    }
-
-    fn machine(&mut self, number: usize) -> &mut Machine {
-        self.site.machines.get_mut(&number).expect("an installed machine")
     }
 
     fn upgrade(&mut self, number: usize) {
