@@ -46,9 +46,32 @@
 //! ```
 #![forbid(unsafe_code)]
 
-#[doc(inline)]
-pub use {
-    dfs_client::{self as client, Client, File, FileSystem, OpenOptions, Writer},
-    dfs_proto::{status, types},
-    dfs_runtime::secret,
-};
+pub use dfs_client::{Client, File, FileSystem, OpenOptions, Writer};
+
+/// A session with a cluster, with the arguments and results of its methods.
+pub mod client {
+    pub use dfs_client::{
+        Client, Error, File, FileSystem, Located, OpenOptions, Options, ReadDir, Writer,
+    };
+    pub use dfs_proto::cluster::map::{Member, MemberState};
+    pub use dfs_proto::wire::message::{MemberReport, RepairReport, StatusReport};
+    pub use dfs_proto::wire::namespace::{DirectoryEntry, Space, Totals};
+    pub use dfs_proto::wire::quota::{Quota, QuotaLimits, QuotaUsage};
+}
+
+/// The key that admits a client to a cluster.
+pub mod secret {
+    pub use dfs_runtime::secret::SecretFile;
+}
+
+/// Why an operation has failed.
+pub mod status {
+    pub use dfs_proto::status::Status;
+}
+
+/// Addresses, names and attributes.
+pub mod types {
+    pub use dfs_proto::types::{
+        Address, Attributes, ByteRange, ClusterId, FileKind, InodeId, Name, NodeId, Timestamp,
+    };
+}

@@ -10,6 +10,4 @@
 
 pub mod fs;
 pub mod fuse;
-#[doc(hidden)]
-pub mod internal;
 pub mod process;

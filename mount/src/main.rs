@@ -12,6 +12,6 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 pub static ALLOCATOR_SETTINGS: &[u8] = b"narenas:2,cache_oblivious:false,dirty_decay_ms:2000\0";
 
 fn main() -> std::process::ExitCode {
-    dfs_runtime::internal::set_commit(dfs_commit::commit!());
+    dfs_runtime::version::set_commit(dfs_commit::commit!());
     dfs_mount::process::run::main()
 }

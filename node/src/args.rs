@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Arg, Command, CommandFactory, Parser};
+use clap::{Command, CommandFactory, Parser};
 use dfs_proto::limits;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_runtime::net::private_socket;
@@ -12,6 +12,7 @@ use dfs_runtime::options::{self, LogFormat, Size};
 use dfs_runtime::secret::SecretFile;
 
 use crate::node::Start;
+use crate::save_tasks::SaveOptions;
 
 /// Contribute this machine's RAM to a dfs cluster.
 ///
@@ -20,7 +21,7 @@ use crate::node::Start;
 /// command line.
 #[derive(Debug, Parser)]
 #[command(name = "dfs-node", about, max_term_width = 100)]
-#[command(version = dfs_runtime::internal::version_text())]
+#[command(version = dfs_runtime::version::version_text())]
 #[command(override_usage = "dfs-node [OPTIONS]")]
 pub struct Args {
     /// Read additional options from this file: one `name = value` per line, using the option names
@@ -52,6 +53,27 @@ pub struct Args {
     /// quarter of the RAM]
     #[arg(long, value_name = "SIZE", value_parser = options::parse_node_memory)]
     pub memory: Option<Size>,
+    /// Run K nodes, 1 to 64, to use more cores. They divide --memory and use consecutive ports from
+    /// --listen, --advertise and --http. --peers needs only each machine's first address
+    #[arg(long, value_name = "K", env = "DFS_COUNT", hide_env_values = true, default_value_t = 1,
+          value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub count: u16,
+    /// Once all nodes have been told to stop, wait this long for a new or restarted node before
+    /// discarding the files. On spot machines, set it to the warning time [default: 8s, or 0 if
+    /// this process runs the whole cluster]
+    #[arg(long, value_name = "TIME", value_parser = options::parse_duration)]
+    pub linger: Option<Duration>,
+    /// Save the cluster's files to this directory, periodically and when it stops. A new cluster
+    /// restores them before it serves. Set it on at least one of the --peers
+    #[arg(long, value_name = "DIR")]
+    pub saves: Option<PathBuf>,
+    /// Time between two periodic saves with --saves
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_interval)]
+    pub save_every: Duration,
+    /// Number of saves to keep with --saves
+    #[arg(long, value_name = "N", default_value_t = 6,
+          value_parser = clap::value_parser!(u32).range(1..))]
+    pub save_keep: u32,
     /// Replicas per chunk, 1 to 8; set by the node that forms the cluster. With 1, losing any node
     /// loses data
     #[arg(long, value_name = "N", default_value_t = limits::REPLICAS_DEFAULT,
@@ -94,69 +116,20 @@ pub struct Args {
     /// Log to this file instead of stderr
     #[arg(long, value_name = "FILE")]
     pub log_file: Option<PathBuf>,
+    #[arg(skip)]
+    pub is_replicas_given: bool,
+    /// About options that have no effect.
+    #[arg(skip)]
+    pub warnings: Vec<String>,
 }
 
-/// Maximum of `--count`.
-const COUNT_MAX: i64 = 64;
-
-/// The clap definition of [`Args`] plus later options. Those are not fields of [`Args`], because a
-/// new field would break applications that construct the struct.
-#[doc(hidden)]
+/// The clap definition, for the man page and the reference.
 pub fn command() -> Command {
-    let command = Args::command();
-    let memory = command.get_arguments().find(|option| option.get_id() == "memory");
-    let count = Arg::new("count")
-        .long("count")
-        .value_name("K")
-        .env("DFS_COUNT")
-        .hide_env_values(true)
-        .default_value("1")
-        .value_parser(clap::value_parser!(u16).range(1..=COUNT_MAX))
-        .display_order(memory.map_or(0, Arg::get_display_order))
-        .help(format!(
-            "Run K nodes, 1 to {COUNT_MAX}, to use more cores. They divide --memory and use \
-             consecutive ports from --listen, --advertise and --http. --peers needs only each \
-             machine's first address"
-        ));
-    let linger = Arg::new("linger")
-        .long("linger")
-        .value_name("TIME")
-        .value_parser(options::parse_duration)
-        .display_order(count.get_display_order())
-        .help(
-            "Once all nodes have been told to stop, wait this long for a new or restarted node \
-             before discarding the files. On spot machines, set it to the warning time [default: \
-             8s, or 0 if this process runs the whole cluster]",
-        );
-    let saves = Arg::new("saves")
-        .long("saves")
-        .value_name("DIR")
-        .value_parser(clap::value_parser!(PathBuf))
-        .display_order(count.get_display_order())
-        .help(
-            "Save the cluster's files to this directory, periodically and when it stops. A new \
-             cluster restores them before it serves. Set it on at least one of the --peers",
-        );
-    let save_every = Arg::new("save-every")
-        .long("save-every")
-        .value_name("TIME")
-        .default_value("10m")
-        .value_parser(parse_interval)
-        .display_order(count.get_display_order())
-        .help("Time between two periodic saves with --saves");
-    let save_keep = Arg::new("save-keep")
-        .long("save-keep")
-        .value_name("N")
-        .default_value("6")
-        .value_parser(clap::value_parser!(u32).range(1..))
-        .display_order(count.get_display_order())
-        .help("Number of saves to keep with --saves");
-    command.args([count, linger, saves, save_every, save_keep])
+    Args::command()
 }
 
 /// `--memory-limit` prints 1.25 times `--memory`, plus this many bytes per node. The fixed part is
 /// needed because small nodes exceed `--memory` by more than a quarter.
-#[doc(hidden)]
 pub const LIMIT_HEADROOM: u64 = 128 << 20;
 
 /// Options for [`crate::event_loop::serve`].
@@ -169,6 +142,14 @@ pub struct Options {
     /// Total RAM that the node may use, in bytes. With 0, it only votes.
     pub memory: u64,
     pub zone: String,
+    /// The number of nodes in this one's group.
+    pub count: u16,
+    pub linger: Option<Duration>,
+    pub saves: Option<SaveOptions>,
+    /// `--replicas`, if it was given.
+    pub replicas: Option<u8>,
+    /// Without a secret, serve other users too.
+    pub is_insecure: bool,
     /// Where to serve the status page and metrics.
     pub http: Option<Address>,
     /// Limit of bulk traffic in bytes per second.
@@ -222,6 +203,11 @@ impl Options {
             start,
             memory,
             zone: String::new(),
+            count: 1,
+            linger: None,
+            saves: None,
+            replicas: None,
+            is_insecure: false,
             http: None,
             rate: None,
             debug_faults: false,
@@ -316,6 +302,15 @@ impl Args {
             start,
             memory: self.memory(),
             zone: self.zone.clone().unwrap_or_default(),
+            count: self.count,
+            linger: self.linger,
+            saves: self.saves.clone().map(|directory| SaveOptions {
+                directory,
+                every: self.save_every,
+                keep: self.save_keep,
+            }),
+            replicas: self.is_replicas_given.then_some(self.replicas),
+            is_insecure: self.insecure,
             http: self.http.clone(),
             rate: self.rate.map(|size| size.0).filter(|&rate| rate > 0),
             debug_faults: self.debug_faults,
@@ -478,7 +473,7 @@ mod tests {
         let is_valid = |count: i64| {
             command().try_get_matches_from(["dfs-node", &format!("--count={count}")]).is_ok()
         };
-        assert_eq!([0, 1, COUNT_MAX, COUNT_MAX + 1].map(is_valid), [false, true, true, false]);
+        assert_eq!([0, 1, 64, 65].map(is_valid), [false, true, true, false]);
     }
 
     #[test]

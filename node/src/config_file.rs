@@ -12,55 +12,31 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, FromArgMatches};
 use dfs_runtime::config_file::{Setting, settings};
-use dfs_runtime::internal::{UnusedOptions, means_off, secret_for};
+use dfs_runtime::job_secret::secret_for;
+use dfs_runtime::options::unused::{UnusedOptions, means_off};
 use dfs_runtime::options::without_empty_variables;
 use dfs_runtime::secret::without_keys;
 use dfs_runtime::text;
 
 use crate::args::{self, Args};
-use crate::extras::Extras;
-use crate::save_tasks::SaveOptions;
 
 /// Options that make sense on the command line only.
 const NOT_IN_FILES: [&str; 4] = ["config", "memory-limit", "help", "version"];
 
 /// Parses the command line and the `--config` file, if any.
 pub fn parse(words: Vec<OsString>) -> Result<Args, clap::Error> {
-    to_args(&matches(words)?)
-}
-
-/// Like [`parse`], but also returns `--count`.
-#[doc(hidden)]
-pub fn parse_with_count(words: Vec<OsString>) -> Result<(Args, u16), clap::Error> {
-    parse_with_extras(words).map(|(args, extras)| (args, extras.count))
-}
-
-/// Like [`parse`], but also returns the options that are not fields of [`Args`].
-pub(crate) fn parse_with_extras(words: Vec<OsString>) -> Result<(Args, Extras), clap::Error> {
     let matches = matches(words)?;
+    let mut args = to_args(&matches)?;
     let mut unused = UnusedOptions::new(&matches);
-    let mut saves = matches.get_one::<PathBuf>("saves");
     // An existing directory may hold the saves of an earlier release, which took `off` as a path.
-    if saves.take_if(|path| means_off(path) && !path.exists()).is_some() {
+    if args.saves.take_if(|path| means_off(path) && !path.exists()).is_some() {
         unused.add(&["saves"], "unless it names a directory; nothing is saved");
     }
-    match saves {
+    match args.saves {
         Some(_) => unused.check_path("saves"),
-        None => unused.add(&["save-every", "save-keep"], "without --saves; nothing is saved"),
+        None => unused.add(&["save_every", "save_keep"], "without --saves; nothing is saved"),
     }
-    let extras = Extras {
-        replicas: matches.get_one("replicas").copied().filter(|_| unused.is_given("replicas")),
-        is_insecure: matches.get_flag("insecure"),
-        warnings: unused.warnings,
-        count: *matches.get_one("count").expect("--count has a default"),
-        linger: matches.get_one("linger").copied(),
-        saves: saves.map(|directory| SaveOptions {
-            directory: directory.clone(),
-            every: *matches.get_one("save-every").expect("--save-every has a default"),
-            keep: *matches.get_one("save-keep").expect("--save-keep has a default"),
-        }),
-    };
-    Ok((to_args(&matches)?, extras))
+    Ok(Args { is_replicas_given: unused.is_given("replicas"), warnings: unused.warnings, ..args })
 }
 
 /// Decides which secret applies. clap's own check for conflicts would count an inherited one.

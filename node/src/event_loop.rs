@@ -18,8 +18,8 @@ use std::thread;
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity;
-use dfs_proto::internal::MachineKey;
 use dfs_proto::link::LinkEvent;
+use dfs_proto::machine::MachineKey;
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId, Timestamp};
@@ -35,11 +35,10 @@ use dfs_runtime::secret::SecretFile;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::args::{Options, Progress, Watchdog};
-use crate::extras::Extras;
 use crate::memory::{MemoryPolicy, MemoryUsage};
-use crate::node::{HEARTBEAT_LATE_DATA_NODE, Node, NodeConfig, NodeOutput, Start};
+use crate::node::{HEARTBEAT_LATE_DATA_NODE, Linger, Node, NodeConfig, NodeOutput, Start};
 use crate::prefault::{Prefaulter, page_size};
-use crate::save_tasks::SaveTasks;
+use crate::save_tasks::{SaveOptions, SaveTasks};
 use crate::web_pages::Pages;
 
 /// The loop checks its stop flag at least this often. Heartbeats wake the loop more often anyway,
@@ -88,7 +87,6 @@ static SIGNAL_STOP: OnceLock<Stop> = OnceLock::new();
 static FIRST_SIGNAL_AT: AtomicU64 = AtomicU64::new(0);
 /// A signal this soon after the first counts as a duplicate: timeout(1) sends SIGTERM twice, and
 /// when a terminal is closed, both the shell and the kernel send SIGHUP.
-#[doc(hidden)]
 pub const SAME_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 
 extern "C" fn on_signal(_: libc::c_int) {
@@ -129,23 +127,12 @@ pub fn serve(
 }
 
 /// Called after each iteration of the event loop.
-pub(crate) type Observer<'a> = &'a mut dyn FnMut(Time, &Node);
+pub type Observer<'a> = &'a mut dyn FnMut(Time, &Node);
 
 /// Like [`serve`], but calls `observer` after each iteration of the event loop. Nodes started by
 /// `dfs-node --count` use it to report to their supervisor process.
-#[doc(hidden)]
 pub fn serve_supervised(
     options: &Options,
-    stop: &Stop,
-    ready: impl FnOnce(&Address, ClusterId, NodeId),
-    observer: Option<Observer<'_>>,
-) -> Result<(), String> {
-    serve_with_extras(options, &Extras::default(), stop, ready, observer)
-}
-
-pub(crate) fn serve_with_extras(
-    options: &Options,
-    extras: &Extras,
     stop: &Stop,
     ready: impl FnOnce(&Address, ClusterId, NodeId),
     observer: Option<Observer<'_>>,
@@ -161,9 +148,9 @@ pub(crate) fn serve_with_extras(
     net.set_secret(options.secret.clone());
     let listen =
         net.listen(&options.listen).map_err(|error| cannot_listen(&options.listen, &error))?;
-    let is_private = options.secret.is_none() && !extras.is_insecure && listen.is_local();
+    let is_private = options.secret.is_none() && !options.is_insecure && listen.is_local();
     if is_private {
-        dfs_runtime::internal::keep_private(&mut net)?;
+        dfs_runtime::net::connect::keep_private(&mut net)?;
     }
     let mut config = NodeConfig {
         rate: options.rate,
@@ -179,7 +166,7 @@ pub(crate) fn serve_with_extras(
     }
     // The node derives its ID and all its random choices from this seed.
     let seed = entropy::draw().map(u64::from_ne_bytes).map_err(|error| error.to_string())?;
-    let machine = dfs_runtime::internal::own_machine().map(|name| MachineKey::of(&name));
+    let machine = dfs_runtime::own_hosts::own_machine().map(|name| MachineKey::of(&name));
     config.id = machine.map(|machine| machine.node_id(Random::new(seed).next()));
     let secret = options.secret.as_ref().map(SecretFile::path);
     let record = ClusterRecord::create(ClusterId(0), [&config.address], secret);
@@ -195,8 +182,12 @@ pub(crate) fn serve_with_extras(
     let mut node = create(config, clock::now(), clock::wall(), seed);
     node.has_ephemeral_port = has_ephemeral_port;
     node.machine = machine;
-    extras.configure(&mut node);
-    let saves = extras.saves.as_ref().map(|saves| SaveTasks::new(saves, address));
+    node.set_linger(Linger { time: options.linger, group_size: options.count.into() });
+    if let Some(SaveOptions { directory, every, .. }) = &options.saves {
+        let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.clone());
+        node.enable_saves(directory.display().to_string(), *every);
+    }
+    let saves = options.saves.as_ref().map(|saves| SaveTasks::new(saves, address));
     if options.debug_faults {
         tracing::warn!("--debug-faults is set: clients may corrupt chunks on this node");
         node.permit_faults();
@@ -224,7 +215,7 @@ pub(crate) fn serve_with_extras(
         saves: saves.transpose()?,
         http,
         record,
-        replicas: extras.replicas,
+        replicas: options.replicas,
     };
     run(net, node, stop, housekeeping, |cluster, node| ready(&listen, cluster, node))
 }
@@ -251,7 +242,7 @@ fn bind_http(address: &Address, is_private: bool) -> Result<HttpServer, String> 
     let (mut http, actual) = HttpServer::bind(address)
         .map_err(|error| cannot_listen(address, &error).replace("--listen", "--http"))?;
     if is_private && address.is_local() {
-        dfs_runtime::internal::keep_pages_private(&mut http);
+        dfs_runtime::http::server::keep_pages_private(&mut http);
     }
     tracing::info!(http = %actual, "serving the status page and metrics");
     Ok(http)
@@ -274,7 +265,7 @@ struct Housekeeping<'a> {
     http: Option<HttpServer>,
     /// Lets other processes of this account discover the cluster.
     record: io::Result<ClusterRecord>,
-    /// See [`Extras::replicas`].
+    /// See [`Options::replicas`].
     replicas: Option<u8>,
 }
 

@@ -11,9 +11,6 @@ pub mod config_file;
 mod dense_map;
 #[expect(unsafe_code, reason = "system calls")]
 pub mod event_loop;
-mod extras;
-#[doc(hidden)]
-pub mod internal;
 #[expect(unsafe_code, reason = "controls the allocator")]
 mod memory;
 pub mod namespace;
@@ -22,7 +19,7 @@ pub mod node;
 mod prefault;
 pub mod raft;
 pub mod repair;
-mod save_tasks;
+pub mod save_tasks;
 mod web_pages;
 
 use dfs_workspace_hack as _;

@@ -5,9 +5,8 @@ use std::process::ExitCode;
 
 use dfs_node::args::{self, Args, Options};
 use dfs_node::event_loop::{self, Stop};
-use dfs_node::internal::{self, Extras};
 use dfs_proto::types::Address;
-use dfs_runtime::internal::loopback_warning;
+use dfs_runtime::discovery::host_name::loopback_warning;
 use sd_notify::NotifyState;
 
 mod allocator;
@@ -19,28 +18,25 @@ mod notify;
 const SAVES_HEADROOM_MIN: u64 = 512 << 20;
 
 fn main() -> ExitCode {
-    dfs_runtime::internal::set_commit(dfs_commit::commit!());
+    dfs_runtime::version::set_commit(dfs_commit::commit!());
     dfs_runtime::net::name_service::use_built_in_sources();
     dfs_runtime::man_pages::write_if_asked(args::command);
-    let (args, extras) = match internal::parse(std::env::args_os().collect()) {
-        Ok(parsed) => parsed,
-        Err(error) => error.exit(),
-    };
-    let count = extras.count;
-    if let Err(line) = args.check_usage().and_then(|()| group::check_usage(&args, count)) {
+    let args = dfs_node::config_file::parse(std::env::args_os().collect())
+        .unwrap_or_else(|error| error.exit());
+    if let Err(line) = args.check_usage().and_then(|()| group::check_usage(&args)) {
         return fail(&line, 2);
     }
     if args.print_memory_limit {
-        let headroom = |limit: u64| match extras.saves {
+        let headroom = |limit: u64| match args.saves {
             Some(_) => SAVES_HEADROOM_MIN.max((limit.div_ceil(1 << 20) / 8) << 20),
             None => 0,
         };
-        let limit = group::memory_limit(&args, count)
+        let limit = group::memory_limit(&args)
             .map_or("infinity".to_string(), |limit| (limit + headroom(limit)).to_string());
         println!("{limit}");
         return ExitCode::SUCCESS;
     }
-    match run(&args, &extras) {
+    match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => fail(&line, 1),
     }
@@ -53,7 +49,7 @@ fn fail(line: &str, code: u8) -> ExitCode {
     ExitCode::from(code)
 }
 
-fn run(args: &Args, extras: &Extras) -> Result<(), String> {
+fn run(args: &Args) -> Result<(), String> {
     // Set up logging first, because validating the options may log warnings.
     dfs_runtime::options::init_logging(&args.log, args.log_format, args.log_file.as_deref())?;
     let options = Options {
@@ -62,16 +58,16 @@ fn run(args: &Args, extras: &Extras) -> Result<(), String> {
         on_progress: Some(notify::progress),
         ..args.options()?
     };
-    extras.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    args.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     warn_about_loopback(&options);
-    dfs_runtime::internal::avoid_oom_killer();
+    dfs_runtime::oom::avoid_oom_killer();
     notify::systemd(NotifyState::Status("waiting to become a member of a cluster"));
-    if extras.count > 1 {
-        return group::run(&options, extras);
+    if args.count > 1 {
+        return group::run(&options);
     }
     let stop = Stop::default();
     event_loop::stop_on_signals(&stop);
-    internal::serve(&options, extras, &stop, notify::ready, None)
+    event_loop::serve(&options, &stop, notify::ready)
 }
 
 /// These are not errors, because all nodes may be on this machine, or behind a tunnel.

@@ -13,11 +13,11 @@ use dfs_proto::level::Level;
 use dfs_proto::time::Time;
 use dfs_proto::types::Address;
 use dfs_proto::wire::access::Access;
-use dfs_proto::wire::internal::saves::{
+use dfs_proto::wire::saves::{
     Order, SETTINGS_VARIABLE, SaveId, SaveNotes, TaskOutput, TaskSettings,
 };
-use dfs_runtime::internal::known_hosts;
 use dfs_runtime::net::Net;
+use dfs_runtime::net::inherited::known_hosts;
 use dfs_runtime::secret::Secret;
 
 use crate::node::{Node, Saver};

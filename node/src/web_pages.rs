@@ -39,7 +39,7 @@ impl PageSource for Pages<'_> {
         let report = self.node.report();
         let activity = self.node.activity();
         let mut exposition = Exposition::default();
-        dfs_runtime::internal::expose_version(&mut exposition);
+        dfs_runtime::version::expose_version(&mut exposition);
         let is_ready = self.node.is_ready();
         exposition
             .gauge("dfs_node_ready", "Whether the node is a member that has caught up.")

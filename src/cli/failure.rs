@@ -5,7 +5,7 @@ use std::fmt;
 use std::io::{self, Write};
 
 use dfs_proto::status::Status;
-use dfs_runtime::internal::unreachable_nodes;
+use dfs_runtime::net::unreachable::unreachable_nodes;
 
 pub use dfs_runtime::options::error_text;
 

@@ -8,8 +8,6 @@ mod bench;
 mod commands;
 mod failure;
 mod host;
-#[doc(hidden)]
-pub mod internal;
 mod interrupt;
 mod names;
 mod output;
@@ -26,12 +24,24 @@ use clap::CommandFactory;
 use dfs_workspace_hack as _;
 
 use crate::args::{Cli, ClusterCommand, Command};
-#[doc(hidden)] // For tests/fuzz.
+// For tests/fuzz.
 pub use crate::commands::copy::archive::unpack::parse_archive;
-#[doc(hidden)] // For tests/fuzz.
+// For tests/fuzz.
 pub use crate::commands::job::host_list::parse_host_file;
 use crate::commands::route;
 use crate::failure::Failure;
+
+/// The rules of saves, which the simulator runs too.
+pub mod saves {
+    pub use crate::commands::save::format::Manifest;
+    pub use crate::commands::save::report::Saved;
+    pub use crate::commands::save::rules::*;
+}
+
+/// The command line of `dfs`, from which a test generates `src/doc/reference/commands.md`.
+pub fn definition() -> clap::Command {
+    Cli::command()
+}
 
 /// Runs the command given by the process arguments.
 pub fn main() -> ExitCode {

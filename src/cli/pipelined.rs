@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use dfs_client::blocking::Pending;
-use dfs_client::internal::{DataCall, submit_data};
+use dfs_client::calls::whole_chunks::DataCall;
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -73,7 +73,7 @@ impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Pipelined<'_, T, C
         if self.ctrl_c == CtrlC::Cancels {
             interrupt::check()?;
         }
-        submit_data(self.client, call)
+        self.client.submit_data(call)
     }
 
     fn fill(&mut self) {

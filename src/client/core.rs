@@ -29,22 +29,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::LinkEvent;
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::posix::pages::blocks_of;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, Delegation, InodeId, Name};
 use dfs_proto::wire::check;
-use dfs_proto::wire::internal::PROGRESS_NOTICE;
-use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
-use dfs_proto::wire::internal::patience::WAIT_NOTICE;
-use dfs_proto::wire::message::{Failure, Notice, Response};
+use dfs_proto::wire::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::message::{Failure, Notice, PROGRESS_NOTICE, Response};
 use dfs_proto::wire::namespace::{Op, QueryReply};
+use dfs_proto::wire::patience::WAIT_NOTICE;
 
 use crate::calls::Calls;
 use crate::calls::read::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
@@ -110,7 +109,7 @@ impl Core {
     }
 
     /// Like [`Self::submit`].
-    pub(crate) fn submit_data(&mut self, now: Time, token: u64, call: DataCall) {
+    pub fn submit_data(&mut self, now: Time, token: u64, call: DataCall) {
         if let DataCall::Plain(call) = call {
             return self.submit(now, token, call);
         }
@@ -805,28 +804,36 @@ impl Core {
     }
 }
 
-/// Call this before the client's first input.
-pub fn set_environment(core: &mut Core, environment: Environment) {
-    if core.cluster.io.environment.description != environment.description {
-        core.cluster.requests.describe_again();
+impl Core {
+    /// Call this before the client's first input.
+    pub fn set_environment(&mut self, environment: Environment) {
+        if self.cluster.io.environment.description != environment.description {
+            self.cluster.requests.describe_again();
+        }
+        // Later calls must not undo `begin_exit`.
+        if let (None, Some(timeouts)) = (self.cluster.io.environment.timeouts, environment.timeouts)
+        {
+            self.cluster.io.timeouts = timeouts;
+        }
+        let (cache, bug) = (&mut self.cluster.cache, environment.injected_bug);
+        cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
+        cache.delegations.kept_names.ignores_recalls = bug == Some(SharingBug::SearchedNameKept);
+        self.cluster.io.environment = environment;
     }
-    // Later calls must not undo `begin_exit`.
-    if let (None, Some(timeouts)) = (core.cluster.io.environment.timeouts, environment.timeouts) {
-        core.cluster.io.timeouts = timeouts;
-    }
-    let (cache, bug) = (&mut core.cluster.cache, environment.injected_bug);
-    cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
-    cache.delegations.kept_names.ignores_recalls = bug == Some(SharingBug::SearchedNameKept);
-    core.cluster.io.environment = environment;
-}
 
-/// How many entries each cache has evicted, for the simulator's coverage.
-pub fn evictions(core: &Core) -> [(&'static str, u64); 3] {
-    [
-        ("chunks", core.calls.data.chunks.cache.evictions()),
-        ("directories", core.cluster.cache.dentries.evictions()),
-        ("layouts", core.cluster.layouts.evictions()),
-    ]
+    /// How many entries each cache has evicted, for the simulator's coverage.
+    pub fn evictions(&self) -> [(&'static str, u64); 3] {
+        [
+            ("chunks", self.calls.data.chunks.cache.evictions()),
+            ("directories", self.cluster.cache.dentries.evictions()),
+            ("layouts", self.cluster.layouts.evictions()),
+        ]
+    }
+
+    /// Does not wait until a new cluster has restored its files. Call this before the first input.
+    pub fn open_early(&mut self) {
+        self.cluster.requests.may_open_early = true;
+    }
 }
 
 /// Whether the operation may acquire a lock, a name, or a delegation that covers either.

@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
-use dfs_proto::internal::{MachineKey, SharingBug};
+use dfs_proto::machine::MachineKey;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::NodeId;
-use dfs_proto::wire::internal::mount_risks::RiskReport;
-use dfs_proto::wire::internal::sessions::ClientDescription;
+use dfs_proto::wire::mount_risks::RiskReport;
+use dfs_proto::wire::sessions::ClientDescription;
 
 use crate::timeouts::Timeouts;
 

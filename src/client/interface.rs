@@ -8,13 +8,13 @@ use dfs_proto::types::{
     Address, Attributes, ByteRange, ClusterId, InodeId, Name, NodeId, Timestamp,
 };
 use dfs_proto::wire::fsck::{Check, Checked};
-use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     AllocateMode, ChunkLocation, Extent, Op, OpReply, Query, QueryReply, SeekTarget, SetLock,
     WriteAt,
 };
 use dfs_proto::wire::quota::SEVERAL_QUOTAS;
+use dfs_proto::wire::sessions::SessionReport;
 
 /// An application's request to the client.
 #[derive(Clone, Debug)]

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::internal::{Channel, IdMap, request_on};
+use dfs_proto::id_map::IdMap;
 use dfs_proto::link::ProcessKind;
+use dfs_proto::peers::channel::Channel;
 use dfs_proto::peers::{Peer, Peers, Ticket};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -312,7 +313,7 @@ impl Io {
             }
             _ => self.counters.control_requests += 1,
         }
-        let ticket = request_on(&mut self.links, channel, self.now, to, request, payload, timeout);
+        let ticket = self.links.request_on(channel, self.now, to, request, payload, timeout);
         self.waiters.insert(ticket, waiter);
         ticket
     }

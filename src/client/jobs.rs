@@ -111,7 +111,6 @@ impl Job {
     }
 
     /// Injects a bug for tests: if both jobs hash a chunk, each reports the other's hash.
-    #[doc(hidden)]
     pub fn swap_hashes(&mut self, other: &mut Job) {
         if let (JobKind::Hash { bytes, .. }, JobKind::Hash { bytes: others, .. }) =
             (&mut self.kind, &mut other.kind)

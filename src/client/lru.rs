@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, Hash};
 
-use dfs_proto::internal::{IdHasher, IdMap};
+use dfs_proto::id_map::{IdHasher, IdMap};
 
 #[derive(Debug)]
 struct Entry<V> {

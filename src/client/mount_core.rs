@@ -8,12 +8,12 @@ use bytes::Bytes;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ByteRange, InodeId, Name};
-use dfs_proto::wire::internal::Freshness;
-use dfs_proto::wire::internal::mount_risks::RiskReport;
+use dfs_proto::wire::mount_risks::RiskReport;
 use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::patience::Freshness;
 
 use crate::config::Config;
-use crate::core::{Core, set_environment};
+use crate::core::Core;
 use crate::environment::Environment;
 use crate::ids::{InvalidationId, Token};
 use crate::interface::{Call, Reply};
@@ -60,13 +60,13 @@ impl MountCore {
     /// Like [`Core::new`].
     pub fn new(config: Config, environment: Environment, now: Time, seed: u64) -> Self {
         let mut core = Core::new(config, now, seed);
-        set_environment(&mut core, environment);
+        core.set_environment(environment);
         MountCore { core }
     }
 
     /// Replaces the environment that the client was created with.
     pub fn set_environment(&mut self, environment: Environment) {
-        set_environment(&mut self.core, environment);
+        self.core.set_environment(environment);
     }
 
     /// For how long the leader has not replied.

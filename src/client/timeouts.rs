@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use dfs_proto::limits;
-use dfs_proto::wire::internal::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::patience::MOUNT_OP_TIMEOUT;
 
 /// How long a client waits without progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,6 @@
 //!
 //! It is a macro so that a new commit recompiles only the `main.rs` files that call it. A build
 //! script would recompile its package's library too, and all crates that depend on that.
-#![doc(hidden)]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

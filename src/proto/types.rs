@@ -104,16 +104,22 @@ impl Delegation {
     /// On a directory: the session may cache the files in the pages that it got with this
     /// delegation, as if it had `READ` on each of them. See [`crate::wire::file_page`].
     pub const FILES: Delegation = Delegation(8);
-    /// Exported as `wire::internal::DATA_DELEGATION`.
-    pub(crate) const DATA: Delegation = Delegation(16);
-    /// Exported as `wire::internal::search::SEARCH_DELEGATION`.
-    pub(crate) const SEARCH: Delegation = Delegation(32);
-    /// The delegations that all protocol levels know.
-    const ALL: u8 = 7;
+    /// The part of a read delegation that covers an open file's data, but not its attributes. A recall
+    /// whose `keep` has this bit offers it. The session accepts by sending `Query::Open` before its
+    /// acknowledgment, and the reply grants it.
+    pub const DATA: Delegation = Delegation(16);
+    /// Covers a directory's owner, mode and ACLs, but neither its times nor its link count. It
+    /// survives other sessions' changes of entries, and nothing else.
+    ///
+    /// Linux checks a directory's permissions for every path through it. `READ` would answer those
+    /// checks, but it also covers the times, so each change of an entry recalls it. Lustre and
+    /// CephFS separate the two in the same way.
+    pub const SEARCH: Delegation = Delegation(32);
+    const ALL: u8 = 63;
 
     /// Whether only known bits are set.
     pub fn is_well_formed(self) -> bool {
-        self.0 & !(Self::ALL | Self::FILES.0 | Self::DATA.0 | Self::SEARCH.0) == 0
+        self.0 & !Self::ALL == 0
     }
 
     pub fn is_empty(self) -> bool {

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Mutex, PoisonError};
 
-use dfs_client::internal::{errno, interruptible};
+use dfs_client::blocking::bindings::errno;
+use dfs_client::blocking::interruption::interruptible;
 use dfs_proto::status::Status;
 use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;

@@ -5,7 +5,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use dfs_client::{File, internal};
+use dfs_client::File;
 use dfs_proto::limits::CHUNK_BYTES_MAX;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -95,7 +95,7 @@ impl Handle {
 
     /// Gives up this handle, whose file must be empty, for a writer.
     fn start_stream(&mut self) -> PyResult<Writer> {
-        let writer = Held::new(internal::writer(self.file.take()?));
+        let writer = Held::new(dfs_client::blocking::writer::writer(self.file.take()?));
         Ok(Writer { writer, path: self.path.clone() })
     }
 }
@@ -120,13 +120,14 @@ impl Writer {
     /// Like [`Handle::close`]. It does not flush.
     fn close(this: &Bound<'_, Self>) {
         if let Ok(mut this) = this.try_borrow_mut() {
-            this.writer.close(internal::abandon);
+            this.writer.close(dfs_client::blocking::writer::abandon);
         }
     }
 
     /// Flushes, and gives up this writer for a handle.
     fn end_stream(&mut self, py: Python<'_>) -> PyResult<Handle> {
-        let file = call(py, &self.path, || internal::into_file(self.writer.take()?))?;
+        let file =
+            call(py, &self.path, || dfs_client::blocking::writer::into_file(self.writer.take()?))?;
         Ok(Handle::new(file, self.path.clone()))
     }
 }
@@ -134,7 +135,7 @@ impl Writer {
 /// Keeps the file of an atomic write until it is published or closed.
 #[pyclass(module = "dfs._native")]
 pub struct Staged {
-    pub file: Held<internal::Staged>,
+    pub file: Held<dfs_client::blocking::staged::Staged>,
     pub path: PathBuf,
 }
 

@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dfs_client::internal::LastLink::{self, Follow, Keep};
-use dfs_client::internal::{self, Settings};
+use dfs_client::blocking::bindings::Settings;
+use dfs_client::blocking::links::LastLink::{self, Follow, Keep};
 use dfs_client::{FileSystem, OpenOptions, Options};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, Name, Timestamp};
@@ -65,7 +65,7 @@ impl Info {
 
 /// The methods of `Client` do not follow links themselves.
 fn resolve(fs: &FileSystem, path: &Path, last: LastLink) -> io::Result<Vec<u8>> {
-    Ok(internal::real_path(fs.client(), path.as_os_str().as_bytes(), last)?)
+    Ok(dfs_client::blocking::links::real_path(fs.client(), path.as_os_str().as_bytes(), last)?)
 }
 
 /// The contents, or the exception, of one file in a batch.
@@ -79,7 +79,7 @@ fn outcome(py: Python<'_>, path: &Path, read: io::Result<Vec<u8>>) -> PyResult<P
 fn without_path(error: io::Error) -> PyErr {
     // The usual text assumes that there is a cluster.
     let text = error.to_string().replace(&Status::Unavailable.to_string(), "no cluster responds");
-    PyOSError::new_err((internal::errno(&error), text))
+    PyOSError::new_err((dfs_client::blocking::bindings::errno(&error), text))
 }
 
 /// A connection to a cluster.
@@ -119,21 +119,23 @@ impl Session {
             threads: Some(0),
             file_mode: Some(0o666),
         };
-        let fs = wait(py, || internal::connect(settings))?.map_err(without_path)?;
+        let fs = wait(py, || dfs_client::blocking::bindings::connect(settings))?
+            .map_err(without_path)?;
         Ok(Session(Held::new(fs)))
     }
 
     fn is_responsive(&self) -> PyResult<bool> {
-        Ok(internal::is_responsive(self.0.get()?))
+        Ok(dfs_client::blocking::bindings::is_responsive(self.0.get()?))
     }
 
     fn may_replace(&self, old: &Session) -> PyResult<bool> {
-        Ok(internal::may_replace(old.0.get()?, self.0.get()?))
+        Ok(dfs_client::blocking::bindings::may_replace(old.0.get()?, self.0.get()?))
     }
 
     fn probe(&self, py: Python<'_>) -> PyResult<bool> {
         let fs = self.0.get()?;
-        Ok(!internal::needs_probe(fs) || wait(py, || internal::probe(fs))?.map_err(without_path)?)
+        Ok(!dfs_client::blocking::bindings::needs_probe(fs)
+            || wait(py, || dfs_client::blocking::bindings::probe(fs))?.map_err(without_path)?)
     }
 
     fn open(&self, py: Python<'_>, path: PathBuf, mode: &str) -> PyResult<Handle> {
@@ -146,7 +148,8 @@ impl Session {
     }
 
     fn stage(&self, py: Python<'_>, path: PathBuf) -> PyResult<(Staged, Handle)> {
-        let (staged, file) = self.run(py, &path, |fs| internal::stage(fs, &path))?;
+        let (staged, file) =
+            self.run(py, &path, |fs| dfs_client::blocking::bindings::stage(fs, &path))?;
         Ok((Staged { file: Held::new(staged), path: path.clone() }, Handle::new(file, path)))
     }
 
@@ -220,7 +223,7 @@ impl Session {
     }
 
     fn remove_all(&self, py: Python<'_>, path: PathBuf) -> PyResult<()> {
-        self.run(py, &path, |fs| internal::remove_all(fs, &path))
+        self.run(py, &path, |fs| dfs_client::blocking::bindings::remove_all(fs, &path))
     }
 
     fn rename(&self, py: Python<'_>, path: PathBuf, to: PathBuf) -> PyResult<()> {
@@ -232,7 +235,7 @@ impl Session {
     }
 
     fn touch(&self, py: Python<'_>, path: PathBuf) -> PyResult<()> {
-        self.run(py, &path, |fs| internal::touch(fs, &path))
+        self.run(py, &path, |fs| dfs_client::blocking::bindings::touch(fs, &path))
     }
 
     fn chmod(&self, py: Python<'_>, path: PathBuf, mode: u16) -> PyResult<()> {

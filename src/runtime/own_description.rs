@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dfs_proto::wire::internal::sessions::ClientDescription;
+use dfs_proto::wire::sessions::ClientDescription;
 
 /// Describes this process. Omits what a sandbox hides.
 pub fn own_description(mount_point: Option<&Path>) -> ClientDescription {

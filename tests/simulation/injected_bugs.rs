@@ -4,7 +4,7 @@
 use std::fmt::Debug;
 
 use dfs_node::node::InjectedBug;
-use dfs_proto::internal::SharingBug;
+use dfs_proto::sharing_bug::SharingBug;
 
 use crate::kernel::{Linux, Load};
 use crate::plan::Plan;

@@ -13,7 +13,7 @@ type Addresses = Vec<Address>;
 
 /// Provides Kubernetes volumes from a dfs cluster
 #[derive(Parser)]
-#[command(name = "dfs-csi", version = dfs_runtime::internal::version_text())]
+#[command(name = "dfs-csi", version = dfs_runtime::version::version_text())]
 pub struct Args {
     #[command(subcommand)]
     pub(crate) role: Role,

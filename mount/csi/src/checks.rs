@@ -6,14 +6,15 @@
 use std::time::Duration;
 
 use dfs::Client;
-use dfs::capacity::{capacity, usable_memory};
 use dfs::client::{Error, Options};
-use dfs::cluster_map::{ClusterMap, Member, MemberState};
-use dfs::level::Level;
 use dfs::secret::SecretFile;
 use dfs::status::Status;
 use dfs::types::{Address, NodeId};
-use dfs::wire::message::StatusReport;
+use dfs_client::blocking::Opening;
+use dfs_proto::cluster::capacity::{capacity, usable_memory};
+use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
+use dfs_proto::level::Level;
+use dfs_proto::wire::message::StatusReport;
 
 use crate::args::{Cluster, Upgrade};
 use crate::layout::{Kind, ROOT};
@@ -66,8 +67,7 @@ pub fn uninstall(cluster: &Cluster, timeout: Duration) -> Result<(), String> {
 fn connect(cluster: &Cluster, op_timeout: Duration) -> Result<Client, String> {
     let secret = cluster.secret_file.as_deref().map(SecretFile::open).transpose()?;
     let options = Options { secret, op_timeout, cache_bytes: 0 };
-    dfs::client::internal::connect_reserved(&cluster.nodes, options)
-        .map_err(|error| error.to_string())
+    Client::connect_as(&cluster.nodes, options, Opening::Command).map_err(|error| error.to_string())
 }
 
 fn unverifiable(claim: &str, cause: &str) -> String {
@@ -97,9 +97,12 @@ fn contents(client: &Client) -> Result<Vec<String>, Error> {
 fn check_cluster(report: &StatusReport, nodes: &[Address], memory: u64) -> Result<(), String> {
     let level = report.metadata.level;
     if !(Level::OLDEST..=Level::OWN).contains(&level) {
-return Err(format!("nodes with this image could not join: the cluster {}", Unsupported(level)));
-}
-let members = report.members.iter().map(|node| &node.member);
+        return Err(format!(
+            "nodes with this image could not join: the cluster {}",
+            Unsupported(level)
+        ));
+    }
+    let members = report.members.iter().map(|node| &node.member);
     let running = members.filter(|member| member.state != MemberState::Dead);
     // Nodes from outside the release have another domain, and stay as they are.
     let (ours, others): (Vec<_>, Vec<_>) = running
@@ -181,7 +184,7 @@ mod tests {
         assert!(check_cluster(&report, &nodes, memory - 2).unwrap_err().contains("of metadata"));
         report.metadata.level = Level::new(Level::OWN.number() + 1);
         assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("newer release"));
-report.metadata.level = Level::new(Level::OLDEST.number() - 1);
-assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("0.8.0 first"));
+        report.metadata.level = Level::new(Level::OLDEST.number() - 1);
+        assert!(check_cluster(&report, &nodes, memory).unwrap_err().contains("0.8.0 first"));
     }
 }

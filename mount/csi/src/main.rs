@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Parser;
 
 fn main() -> ExitCode {
-    dfs_runtime::internal::set_commit(dfs_commit::commit!());
+    dfs_runtime::version::set_commit(dfs_commit::commit!());
     match dfs_csi::run(dfs_csi::Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => {

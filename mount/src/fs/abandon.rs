@@ -12,14 +12,14 @@ use super::requests::{CachePolicy, Reply, Request};
 use super::{Fs, FsOutput};
 
 impl Fs {
-    /// See [`dfs_client::internal::MountCore::begin_exit`].
+    /// See [`dfs_client::mount_core::MountCore::begin_exit`].
     pub(crate) fn begin_exit(&mut self, now: Time) {
         self.core.begin_exit(now);
     }
 
     /// Ends the request's current wait. Another may follow, so the driver repeats this until it has
     /// the reply.
-    pub(crate) fn abandon(&mut self, now: Time, request: u64) {
+    pub fn abandon(&mut self, now: Time, request: u64) {
         // A writeback carries stores of any program.
         if self.mappings.writebacks().contains(request) {
             return;

@@ -24,12 +24,12 @@
 //! step 2 drops just the remaining pages.
 
 use dfs_client::Call;
-use dfs_client::internal::Submission;
+use dfs_client::mount_core::Submission;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::wire::patience::Freshness;
 
 use super::call_owner::CallOwner;
 use super::grant_state::Grant;

@@ -36,7 +36,7 @@ pub(crate) enum Predecessor {
 
 impl Fs {
     /// Declares that the driver uses [`Fs::poll_ledger_write`].
-    pub(crate) fn start_ledger(&mut self) {
+    pub fn start_ledger(&mut self) {
         self.recorder.insert(Box::default()).on_new_session(self.config.token);
     }
 

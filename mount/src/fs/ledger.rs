@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 
-use dfs_proto::internal::{IdMap, token_bits};
+use dfs_proto::id_map::IdMap;
 use dfs_proto::link::SessionToken;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, ROOT, SessionId};
@@ -117,7 +117,7 @@ pub(crate) struct StoredToken([u64; 2]);
 
 impl From<SessionToken> for StoredToken {
     fn from(token: SessionToken) -> Self {
-        StoredToken([token_bits(token) as u64, (token_bits(token) >> 64) as u64])
+        StoredToken([token.bits() as u64, (token.bits() >> 64) as u64])
     }
 }
 

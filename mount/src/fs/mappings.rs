@@ -1,12 +1,12 @@
 //! Connects [`Mappings`] to the client and the kernel's cache: gathers the facts for an event, and
 //! carries out the actions that it asks for.
 
-use dfs_client::internal::MountCore;
+use dfs_client::mount_core::MountCore;
 use dfs_client::{Call, Invalidation};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::mount_risks::Risk;
+use dfs_proto::wire::mount_risks::Risk;
 use dfs_proto::wire::namespace::RenameMode;
 
 use super::call_owner::CallOwner;

@@ -13,6 +13,7 @@
 
 mod abandon;
 mod call_owner;
+mod driver;
 mod failed_writes;
 mod grant_state;
 mod grants;
@@ -24,7 +25,7 @@ mod mappings;
 mod max_replicas;
 pub mod mmap;
 mod name_checks;
-pub(crate) mod profile;
+pub mod profile;
 mod readers;
 pub(crate) mod recorder;
 mod request_order;
@@ -33,21 +34,24 @@ pub mod requests;
 mod risk_reports;
 mod routing;
 mod searches;
-pub(crate) mod threads;
+mod simulation;
+pub mod threads;
 mod tracked_request;
 pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_client::internal::{Environment, MountCore};
+use dfs_client::environment::Environment;
+use dfs_client::mount_core::MountCore;
 use dfs_client::{Call, Job, JobResult};
-use dfs_proto::internal::{IdMap, SharingBug};
+use dfs_proto::id_map::IdMap;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
-use dfs_proto::wire::internal::sessions::ClientDescription;
+use dfs_proto::wire::sessions::ClientDescription;
 
 use crate::fs::kernel_cache::{KernelCache, Leases, SizeExtension};
 use crate::fs::requests::{CachePolicy, KernelInvalidation, Listing, Reply};
@@ -177,7 +181,7 @@ impl Fs {
     }
 
     /// Tells this session's client, and those of later sessions, where they run.
-    pub(crate) fn set_environment(&mut self, mut environment: Environment) {
+    pub fn set_environment(&mut self, mut environment: Environment) {
         environment.rechecks_lookups = self.environment.rechecks_lookups;
         environment.risk_report = self.environment.risk_report;
         self.core.set_environment(environment.clone());
@@ -405,7 +409,7 @@ impl Fs {
         self.cluster
     }
 
-    pub(crate) fn client(&self) -> &MountCore {
+    pub fn client(&self) -> &MountCore {
         &self.core
     }
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::internal::MountCore;
-use dfs_proto::internal::IdMap;
+use dfs_client::mount_core::MountCore;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::link::SessionToken;
 use dfs_proto::time::Time;
@@ -31,7 +31,7 @@ pub(super) struct Recorder {
     flushes: BTreeSet<u64>,
     /// Files that were written or opened during the current input.
     pub touched: Vec<InodeId>,
-    /// See [`dfs_client::internal::MountCore::new_changes`].
+    /// See [`dfs_client::mount_core::MountCore::new_changes`].
     pub journal_seen: u64,
     pub next_sweep: Time,
 }

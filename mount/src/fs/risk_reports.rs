@@ -1,10 +1,10 @@
-//! Tells the cluster what [its record](dfs_proto::wire::internal::mount_risks) of this mount cannot
+//! Tells the cluster what [its record](dfs_proto::wire::mount_risks) of this mount cannot
 //! take from the delegations. No request waits for a report.
 
 use std::time::Duration;
 
 use dfs_proto::time::Time;
-use dfs_proto::wire::internal::mount_risks::{Risk, RiskReport};
+use dfs_proto::wire::mount_risks::{Risk, RiskReport};
 
 use super::Fs;
 

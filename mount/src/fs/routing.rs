@@ -1,12 +1,12 @@
 //! Routes outputs between the translator, the kernel cache and the client.
 
-use dfs_client::internal::Submission;
+use dfs_client::mount_core::Submission;
 use dfs_client::{Call, Event, Invalidation, Output};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{LockWait, OpReply, Query, QueryReply};
+use dfs_proto::wire::patience::Freshness;
 
 use super::call_owner::CallOwner;
 use super::kernel_cache::{CacheOutput, Timeout};

@@ -6,7 +6,7 @@
 //! so a `stat` asks again.
 
 use dfs_client::Call;
-use dfs_proto::internal::SharingBug;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::time::Time;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 

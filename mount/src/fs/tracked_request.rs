@@ -1,6 +1,6 @@
 //! What [`crate::fs::Fs`] must know of a request when its reply is ready. Most need no state.
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::InodeId;
 
 use super::requests::{Context, Request};

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Mutex;
 
 use dfs_proto::types::ClusterId;
-use dfs_runtime::internal::CLUSTER_ATTRIBUTE;
+use dfs_runtime::discovery::mount_identity::CLUSTER_ATTRIBUTE;
 use fuser::{Errno, ReplyXattr};
 
 static CLUSTER: Mutex<ClusterId> = Mutex::new(ClusterId(0));

@@ -16,7 +16,7 @@ use crate::fuse::polling;
 pub fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) -> String {
     let client = fs.counters();
     let mut exposition = Exposition::default();
-    dfs_runtime::internal::expose_version(&mut exposition);
+    dfs_runtime::version::expose_version(&mut exposition);
     let mut durations =
         exposition.histogram("dfs_mount_request_duration_seconds", "Latency of FUSE requests.");
     for (kind, tally) in tallies {

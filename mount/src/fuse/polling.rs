@@ -74,7 +74,7 @@ impl Poller {
     fn usable_cpus(&mut self, now: Time) -> usize {
         if now >= self.next_cpu_check {
             self.next_cpu_check = now + CPU_CHECK_INTERVAL;
-            self.cpus = match dfs_runtime::internal::has_cpu_quota() {
+            self.cpus = match dfs_runtime::cgroup::has_cpu_quota() {
                 true => 0,
                 false => thread::available_parallelism().map_or(0, usize::from),
             };

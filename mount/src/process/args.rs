@@ -8,10 +8,11 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, Parser};
 use dfs_client::driver;
-use dfs_client::internal::{Placement, Timeouts};
+use dfs_client::environment::Placement;
+use dfs_client::timeouts::Timeouts;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, Name};
-use dfs_runtime::internal::secret_for;
+use dfs_runtime::job_secret::secret_for;
 use dfs_runtime::options::{
     LogFormat, Size, parse_addresses, parse_cache, parse_duration, parse_http_address,
     parse_node_memory, parse_size,
@@ -22,7 +23,7 @@ use dfs_runtime::secret::without_keys;
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "dfs-mount",
-    version = dfs_runtime::internal::version_text(),
+    version = dfs_runtime::version::version_text(),
     about = "Mounts a dfs cluster as a directory",
     max_term_width = 100,
     override_usage = "dfs-mount [OPTIONS] [SOURCE] MOUNTPOINT"
@@ -290,7 +291,6 @@ pub struct Args {
     pub secret_file: Option<PathBuf>,
     /// Do not fall back to a local node's secret.
     pub insecure: bool,
-    pub op_timeout: Duration,
     /// How long to keep retrying at startup while no node responds. Each attempt may take up to
     /// `op_timeout`, even if `wait` is shorter.
     ///
@@ -303,6 +303,27 @@ pub struct Args {
     pub log: String,
     pub log_format: LogFormat,
     pub log_file: Option<PathBuf>,
+    pub max_replicas: Option<u8>,
+    pub keep_submounts: bool,
+    pub compress: bool,
+    pub durable: bool,
+    pub nocache: bool,
+    pub noacl: bool,
+    pub nopoll: bool,
+    pub read_ahead: Option<u64>,
+    pub threads: usize,
+    /// Also set by `--supervised`.
+    pub replace: bool,
+    pub supervised: Option<PathBuf>,
+    pub break_locks_after: Option<Duration>,
+    pub guard: Option<PathBuf>,
+    pub revoke_after: Option<Duration>,
+    pub timeouts: Timeouts,
+    /// Tells the options that were given from defaults.
+    pub matches: ArgMatches,
+    pub placement: Option<Placement>,
+    /// Set once the nodes have been searched for, because the user named none.
+    pub are_nodes_discovered: bool,
 }
 
 /// The clap definition, for `--help`, error messages and the man page.
@@ -316,7 +337,7 @@ pub fn parse(
     words: impl IntoIterator<Item = OsString>,
     environment: impl Fn(&str) -> Option<String>,
 ) -> Result<Args, clap::Error> {
-    let (raw, _) = with_long_options(words.into_iter().collect())?;
+    let (raw, matches) = with_long_options(words.into_iter().collect())?;
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let failover_time =
         2 * (limits::SESSION_LEASE + limits::SESSION_MARGIN) + limits::ELECTION_TIMEOUT;
@@ -365,6 +386,7 @@ pub fn parse(
         .or_else(|| options.secret_file.clone())
         .or_else(|| secret_for(nodes, environment("DFS_SECRET_FILE")?.into()))
         .filter(|_| !raw.insecure);
+    let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
     let RawArgs { foreground, insecure, wait, log, log_format, log_file, .. } = raw;
     Ok(Args {
         cluster,
@@ -373,51 +395,12 @@ pub fn parse(
         options,
         secret_file,
         insecure,
-        op_timeout,
         wait,
         cache: raw.cache.0,
         http: raw.http,
         log,
         log_format,
         log_file,
-    })
-}
-
-/// Options that are kept out of [`Args`] for compatibility: a new field there would break
-/// applications that construct that struct.
-#[derive(Clone, Debug)]
-pub(crate) struct ExtraArgs {
-    pub max_replicas: Option<u8>,
-    pub keep_submounts: bool,
-    pub compress: bool,
-    pub durable: bool,
-    pub nocache: bool,
-    pub noacl: bool,
-    pub nopoll: bool,
-    pub read_ahead: Option<u64>,
-    pub threads: usize,
-    /// Also set by `--supervised`.
-    pub replace: bool,
-    pub supervised: Option<PathBuf>,
-    pub break_locks_after: Option<Duration>,
-    pub guard: Option<PathBuf>,
-    pub revoke_after: Option<Duration>,
-    pub timeouts: Timeouts,
-    /// Tells the options that were given from defaults.
-    pub matches: ArgMatches,
-    pub placement: Option<Placement>,
-    /// Set once the nodes have been searched for, because the user named none.
-    pub are_nodes_discovered: bool,
-}
-
-/// Like [`parse`], for the options in [`ExtraArgs`].
-pub(crate) fn parse_extra(
-    words: &[OsString],
-    environment: impl Fn(&str) -> Option<String>,
-) -> Result<ExtraArgs, clap::Error> {
-    let (raw, matches) = with_long_options(words.to_vec())?;
-    let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
-    Ok(ExtraArgs {
         are_nodes_discovered: false,
         max_replicas: raw.max_replicas,
         keep_submounts: raw.keep_submounts,
@@ -620,7 +603,7 @@ mod tests {
         for option in ["--max-replicas 2", "-o max_replicas=2", "-o ro,max-replicas=2"] {
             let line = format!("dfs-mount {option} /mnt");
             let words: Vec<OsString> = line.split(' ').map(Into::into).collect();
-            assert_eq!(parse_extra(&words, |_| None).unwrap().max_replicas, Some(2));
+            assert_eq!(parse(words.clone(), |_| None).unwrap().max_replicas, Some(2));
             assert!(parsed(&line).is_ok());
         }
         for count in ["0", "9", "many"] {
@@ -642,7 +625,7 @@ mod tests {
     fn threads_come_from_flag_option_or_environment() {
         let threads = |line: &str, variable: &str| {
             let words: Vec<OsString> = line.split(' ').map(Into::into).collect();
-            parse_extra(&words, |_| Some(variable.into())).ok().map(|extra| extra.threads)
+            parse(words.clone(), |_| Some(variable.into())).ok().map(|extra| extra.threads)
         };
         assert_eq!(threads("dfs-mount --threads 0 /mnt", "5"), Some(0));
         assert_eq!(threads("dfs-mount -o ro,threads=3 /mnt", "many"), Some(3));
@@ -674,14 +657,14 @@ mod tests {
         assert_ne!(long.options.flags & libc::MS_NOATIME, 0);
         let default = parsed("dfs-mount dfs /mnt").unwrap();
         assert_eq!(default.cluster, Cluster::Nodes(Vec::new()));
-        assert_eq!((default.op_timeout, default.cache), (Duration::from_secs(120), 256 << 20));
+        assert_eq!((default.timeouts.call, default.cache), (Duration::from_secs(120), 256 << 20));
     }
 
     #[test]
     fn given_timeout_counts_even_if_it_equals_the_default() {
         for (option, seconds) in [("-f", 10), ("--op-timeout=2m", 120), ("-oop_timeout=2m", 120)] {
             let words = ["dfs-mount", "--guard=/socket", option, "/mnt"].map(OsString::from);
-            let timeouts = parse_extra(&words, |_| None).unwrap().timeouts;
+            let timeouts = parse(words.clone(), |_| None).unwrap().timeouts;
             assert_eq!(timeouts.startup.as_secs(), seconds, "{option}");
         }
     }
@@ -712,7 +695,7 @@ mod tests {
     #[test]
     fn long_options_are_accepted_as_mount_options() {
         let args = parsed("dfs-mount dfs /mnt -o ro,cache=1GiB,op_timeout=20s,wait=1m").unwrap();
-        assert_eq!((args.cache, args.op_timeout), (1 << 30, Duration::from_secs(20)));
+        assert_eq!((args.cache, args.timeouts.call), (1 << 30, Duration::from_secs(20)));
         assert_eq!(args.wait, Duration::from_secs(60));
         assert_ne!(args.options.flags & libc::MS_RDONLY, 0);
         for line in ["-o cache=much /mnt", "--cache 1G -o cache=2G /mnt", "-o foreground=1 /mnt"] {

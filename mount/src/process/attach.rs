@@ -12,7 +12,7 @@ use dfs_runtime::timeout::Timeout;
 use nix::unistd::geteuid;
 
 use super::abort_on_exit::AbortOnExit;
-use super::args::{Args, Cluster, ExtraArgs, KERNEL_FLAGS};
+use super::args::{Args, Cluster, KERNEL_FLAGS};
 use super::connection::{self, Connection, Header, Locks};
 use super::dead_mount::{self, MountState};
 use super::guard::GuardLog;
@@ -64,7 +64,6 @@ impl ActiveMount {
 
 pub(super) struct Attachment<'a> {
     pub args: &'a Args,
-    pub extra: &'a ExtraArgs,
     pub remote: &'a Remote,
     pub cluster: ClusterId,
     pub has_saves: bool,
@@ -75,10 +74,10 @@ pub(super) struct Attachment<'a> {
 impl Attachment<'_> {
     /// Mounts or takes over. [`ActiveMount::resume`] must follow.
     pub fn run(&self) -> Result<ActiveMount, String> {
-        let adopted = if self.extra.replace { self.adopt()? } else { None };
+        let adopted = if self.args.replace { self.adopt()? } else { None };
         let active = adopted.map_or_else(|| self.mount(), Ok)?;
 
-        if let Some(bytes) = self.extra.read_ahead
+        if let Some(bytes) = self.args.read_ahead
             && let Err(error) = active.mount.set_read_ahead_to(bytes)
         {
             print_notice(&format!(
@@ -90,7 +89,7 @@ impl Attachment<'_> {
     }
 
     fn mount(&self) -> Result<ActiveMount, String> {
-        if let Some(socket) = &self.extra.supervised {
+        if let Some(socket) = &self.args.supervised {
             connection::vacate(socket)
                 .map_err(|reason| format!("--supervised {}: {reason}", socket.display()))?;
         }
@@ -128,7 +127,7 @@ impl Attachment<'_> {
         }
         let init_reply = session.init_reply.clone();
         let header = Header { init, init_reply, ..self.header(mount.device_number()) };
-        let socket = self.extra.supervised.as_deref();
+        let socket = self.args.supervised.as_deref();
         let shared = Shared::create(device, header, socket, &session, self.remote, &self.guard_log);
         match (shared, socket) {
             (Ok(shared), _) => Ok((session, Some(shared))),
@@ -150,15 +149,15 @@ impl Attachment<'_> {
         let shown = point.display();
         // An attempt may take a minute.
         let timeout = |length| Timeout::new(length).with_step(Duration::from_secs(120));
-        let break_after = self.extra.break_locks_after;
+        let break_after = self.args.break_locks_after;
         let mut lock_patience = break_after.map(timeout);
         let mut patience = timeout(*wait);
         let mut long_patience =
-            timeout(*wait.max(&(self.extra.timeouts.startup + break_after.unwrap_or_default())));
+            timeout(*wait.max(&(self.args.timeouts.startup + break_after.unwrap_or_default())));
         let mut delay = RETRY_DELAY_MIN;
         let mut prepared = None;
         let mut last_reason = String::new();
-        let paths = [&self.args.secret_file, &self.extra.supervised].map(Option::as_deref);
+        let paths = [&self.args.secret_file, &self.args.supervised].map(Option::as_deref);
         while let Some(entry) = mounting::topmost(point)? {
             dependencies::check(&entry, &paths)
                 .map_err(|reason| format!("{shown}: cannot take over the mount: {reason}"))?;
@@ -201,7 +200,7 @@ impl Attachment<'_> {
         locks: Locks,
         prepared: &mut Option<ActiveMount>,
     ) -> Result<ActiveMount, Failure> {
-        let socket = self.extra.supervised.as_deref();
+        let socket = self.args.supervised.as_deref();
         if let Some(user) = entry.user().filter(|user| *user != geteuid().as_raw()) {
             return Err(Failure::Mismatch(format!("it belongs to user {user}")));
         }
@@ -267,7 +266,7 @@ impl Attachment<'_> {
     /// The options that last for the life of a mount.
     fn fixed_options(&self) -> String {
         let fixed = self.args.options.fixed();
-        let noacl = self.extra.noacl.then_some("noacl");
+        let noacl = self.args.noacl.then_some("noacl");
         Vec::from_iter(fixed.split_terminator(',').chain(noacl)).join(",")
     }
 
@@ -295,8 +294,8 @@ impl Attachment<'_> {
         let mut handler = FuseHandler::new(self.remote.server.clone(), has("idmap"));
         handler.ignores_acls = has("noacl");
         handler.negotiated = negotiated;
-        let threads = if self.extra.threads > 0 { read_turns::THREADS } else { 1 };
-        Session::start(handler, init, threads, !self.extra.nopoll)
+        let threads = if self.args.threads > 0 { read_turns::THREADS } else { 1 };
+        Session::start(handler, init, threads, !self.args.nopoll)
     }
 
     fn start_notifier(&self, device: &File, session: &Session, number: &str) -> io::Result<()> {

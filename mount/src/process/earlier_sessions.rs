@@ -32,7 +32,7 @@ pub(super) fn end(remote: &Remote, secret: Option<&SecretFile>) -> Result<(), St
         retry(config.op_timeout, || holds_files().filter(|holds| *holds))
             .ok_or(Status::TimedOut)?;
         let session = config.session;
-        dfs_client::internal::end_session(config, secret.cloned())?;
+        dfs_client::succession::end_session(config, secret.cloned())?;
         remote.run(move |server, _| server.fs.on_earlier_session_ended(session));
         tracing::info!(%session, "the session of an earlier process has ended");
     }

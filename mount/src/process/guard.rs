@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use dfs_runtime::internal::LogLocation;
 use dfs_runtime::options::LogFormat;
+use dfs_runtime::options::log_file::LogLocation;
 use dfs_runtime::timeout::Timeout;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, poll};
@@ -130,8 +130,12 @@ pub(super) fn run_for_parent() -> io::Result<()> {
     let [socket, point, format] =
         [1, 2, 3].map(|at| std::env::args_os().nth(at).unwrap_or_default());
     let format = format.to_string_lossy().parse().unwrap_or(LogFormat::Text);
-    let _ =
-        dfs_runtime::internal::init_syslog("warn", format, "dfs-mount", &point.to_string_lossy());
+    let _ = dfs_runtime::options::logging::init_syslog(
+        "warn",
+        format,
+        "dfs-mount",
+        &point.to_string_lossy(),
+    );
     let connection = Connection::receive(&parent, socket.as_ref())?;
     let mut exit = [PollFd::new(parent.as_fd(), PollFlags::POLLIN)];
     let has_parent_died = loop {

@@ -23,7 +23,7 @@ const WAIT: &str = "--wait=75s";
 
 /// Mount a dfs cluster; called by mount(8) for the type dfs.
 #[derive(Debug, Parser)]
-#[command(name = NAME, version = dfs_runtime::internal::version_text())]
+#[command(name = NAME, version = dfs_runtime::version::version_text())]
 struct HelperArgs {
     /// Comma-separated node addresses, or `dfs` for the default
     source: OsString,

@@ -31,13 +31,14 @@ use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{Op, Query, SetAttributes};
 use dfs_runtime::clock;
 use dfs_runtime::discovery::cluster_record::ClusterRecord;
+use dfs_runtime::discovery::host_name::{loopback_warning, resolve_name};
 use dfs_runtime::discovery::local_node;
 use dfs_runtime::discovery::probe::{self, Unreachable};
+use dfs_runtime::discovery::strangers::check_discovered;
 use dfs_runtime::entropy;
-use dfs_runtime::http::server::HttpServer;
-use dfs_runtime::internal::{
-    check_discovered, keep_pages_private, log_unreachable_nodes, loopback_warning, resolve_name,
-    unreachable_nodes, user_refusal, version_refusal,
+use dfs_runtime::http::server::{HttpServer, keep_pages_private};
+use dfs_runtime::net::unreachable::{
+    log_unreachable_nodes, unreachable_nodes, user_refusal, version_refusal,
 };
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
@@ -55,7 +56,7 @@ use crate::fuse::server::{CallResult, Input, Server};
 use crate::fuse::signal_watch::SignalWatch;
 use crate::fuse::syscall_probe;
 use crate::process::abort_on_exit::AbortOnExit;
-use crate::process::args::{self, Args, Cluster, ExtraArgs};
+use crate::process::args::{self, Args, Cluster};
 use crate::process::attach::{ActiveMount, Attachment};
 use crate::process::daemonize::{self, Side};
 use crate::process::embedded::Embedded;
@@ -112,9 +113,8 @@ pub fn main() -> ExitCode {
     let request =
         mount_helper::translate(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
     let environment = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
-    let extra = args::parse_extra(&request.words, environment).unwrap_or_else(|error| error.exit());
     let args = args::parse(request.words, environment).unwrap_or_else(|error| error.exit());
-    for warning in unused::warnings(&extra.matches, &args.options) {
+    for warning in unused::warnings(&args.matches, &args.options) {
         mounting::print_notice(&format!("warning: {warning}"));
     }
     if request.fake {
@@ -122,7 +122,7 @@ pub fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let entered = request.namespace.map_or(Ok(()), |file| mounting::enter_namespace(&file));
-    match entered.and_then(|()| start(args, extra)) {
+    match entered.and_then(|()| start(args)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(message) => fail(&message),
     }
@@ -133,20 +133,20 @@ fn fail(message: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn start(mut args: Args, mut extra: ExtraArgs) -> Result<(), String> {
+fn start(mut args: Args) -> Result<(), String> {
     if args.options.remount {
         return remount::change(&args.point, &args.options);
     }
-    dfs_runtime::internal::avoid_oom_killer();
-    if let Some(socket) = &extra.guard {
+    dfs_runtime::oom::avoid_oom_killer();
+    if let Some(socket) = &args.guard {
         start_logging(&Args { foreground: true, ..args.clone() })?;
-        return guard::run_service(socket, &args.point, extra.timeouts.startup)
+        return guard::run_service(socket, &args.point, args.timeouts.startup)
             .map_err(|error| format!("cannot guard {}: {error}", args.point.display()));
     }
     mounting::check_device()?;
     let path = mounting::resolve(&args.point)?;
     let is_mounted = mounting::topmost(&path)?.is_some_and(|mount| mount.is_fuse());
-    let MountPoint { path, hidden_entries } = match extra.replace && is_mounted {
+    let MountPoint { path, hidden_entries } = match args.replace && is_mounted {
         true => MountPoint { path, hidden_entries: 0 },
         false => mounting::check_point(&args.point)?,
     };
@@ -160,7 +160,7 @@ fn start(mut args: Args, mut extra: ExtraArgs) -> Result<(), String> {
     // Embedded nodes need the secret itself, while a plain mount can use a derived key.
     let open = match &mut args.cluster {
         Cluster::Nodes(nodes) => {
-            extra.are_nodes_discovered = nodes.is_empty();
+            args.are_nodes_discovered = nodes.is_empty();
             (*nodes, args.secret_file) =
                 local_node::choose(mem::take(nodes), args.secret_file.take())?;
             args.secret_file.take_if(|_| args.insecure);
@@ -170,7 +170,7 @@ fn start(mut args: Args, mut extra: ExtraArgs) -> Result<(), String> {
     };
     let secret = args.secret_file.as_deref().map(open).transpose()?;
     if args.foreground {
-        return run(&args, &extra, secret, |line| {
+        return run(&args, secret, |line| {
             warn_about_hidden_entries(hidden_entries, &args.point);
             print_line(line).map_err(|error| format!("cannot write to stdout: {error}"))
         });
@@ -183,7 +183,7 @@ fn start(mut args: Args, mut extra: ExtraArgs) -> Result<(), String> {
     };
     let mut reporter = Some(reporter);
     let print = matches!(args.cluster, Cluster::Embedded { .. });
-    let result = run(&args, &extra, secret, |line| {
+    let result = run(&args, secret, |line| {
         if print {
             // A closed stdout must not stop the mount.
             let _ = print_line(line);
@@ -239,7 +239,12 @@ fn start_logging(args: &Args) -> Result<(), String> {
         dfs_runtime::options::init_logging(&args.log, args.log_format, args.log_file.as_deref())?;
     } else {
         let point = args.point.to_string_lossy();
-        dfs_runtime::internal::init_syslog(&args.log, args.log_format, "dfs-mount", &point)?;
+        dfs_runtime::options::logging::init_syslog(
+            &args.log,
+            args.log_format,
+            "dfs-mount",
+            &point,
+        )?;
     }
     if !args.foreground {
         std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
@@ -250,7 +255,6 @@ fn start_logging(args: &Args) -> Result<(), String> {
 /// Runs a mount until it exits. Calls `announce` with the `ready` line once it is usable.
 fn run(
     args: &Args,
-    extra: &ExtraArgs,
     secret: Option<SecretFile>,
     announce: impl FnOnce(&str) -> Result<(), String>,
 ) -> Result<(), String> {
@@ -279,13 +283,12 @@ fn run(
         args.http.clone().map(|address| HttpOptions { is_private: is_private(&address), address });
     // A replacement listens only once it serves the mount, so that its pages can be a readiness
     // probe. Its predecessor may also be using the address.
-    let (early_http, late_http) = match extra.replace {
+    let (early_http, late_http) = match args.replace {
         true => (None, http),
         false => (http.as_ref().map(listen).transpose()?, None),
     };
     let (cluster_lost_sender, cluster_lost) = bounded(1);
-    let (remote, server_thread) =
-        start_server(args, extra, secret.clone(), &nodes, cluster_lost_sender)?;
+    let (remote, server_thread) = start_server(args, secret.clone(), &nodes, cluster_lost_sender)?;
     let server = remote.server.clone();
     let no_thread = |error| format!("cannot start a thread: {error}");
     if let Some(http_server) = early_http {
@@ -313,11 +316,11 @@ fn run(
         lifetime_record: FlushRecord::for_lifetime(),
         signals,
         report,
-        startup_timeout: extra.timeouts.startup,
+        startup_timeout: args.timeouts.startup,
         wait: args.wait,
     };
-    let done = match process.serve(args, extra, &nodes, &remote, secret.clone(), announce) {
-        Ok(Ending::Replaced) => return process.retire(extra.supervised.is_some()),
+    let done = match process.serve(args, &nodes, &remote, secret.clone(), announce) {
+        Ok(Ending::Replaced) => return process.retire(args.supervised.is_some()),
         Ok(Ending::LeftToGuard(result)) => {
             // Keep the guard running, and the token locked until all threads have ended.
             mem::forget(process);
@@ -395,12 +398,7 @@ fn listen(HttpOptions { address: http, is_private }: &HttpOptions) -> Result<Htt
 }
 
 /// Creates the file system for `cluster`, or for any cluster if that is 0.
-fn new_fs(
-    args: &Args,
-    extra: &ExtraArgs,
-    nodes: &[Address],
-    cluster: ClusterId,
-) -> Result<Fs, String> {
+fn new_fs(args: &Args, nodes: &[Address], cluster: ClusterId) -> Result<Fs, String> {
     // These callbacks read /proc for details that FUSE requests lack.
     let options = Options {
         keeps_setgid: KeepsSetgid(Context::keeps_setgid),
@@ -416,40 +414,40 @@ fn new_fs(
     let session_token = driver::draw_token().map_err(|error| error.to_string())?;
     let mut config = dfs_client::Config::with_token(nodes.to_vec(), session_token);
     config.cluster = cluster;
-    config.op_timeout = args.op_timeout;
+    config.op_timeout = args.timeouts.call;
     config.cache_bytes = dfs_runtime::options::cache_memory(args.cache) as usize;
     config.caches = true;
     config.writeback = true;
-    let hosts = dfs_runtime::internal::own_hosts();
-    let environment = dfs_client::internal::Environment {
+    let hosts = dfs_runtime::own_hosts::own_hosts();
+    let environment = dfs_client::environment::Environment {
         hosts,
         is_read_only: options.read_only,
-        compresses: extra.compress,
+        compresses: args.compress,
         injected_bug: None,
-        is_durable: extra.durable,
+        is_durable: args.durable,
         cluster_has_saves: false,
         inspects: false,
         rechecks_lookups: false,
-        kind: dfs_client::internal::SessionKind::System,
+        kind: dfs_client::environment::SessionKind::System,
         counts_reads: false,
-        revoke_after: extra.revoke_after,
-        timeouts: Some(extra.timeouts),
-        placement: extra.placement,
-        description: Some(dfs_runtime::internal::own_description(Some(&args.point))),
+        revoke_after: args.revoke_after,
+        timeouts: Some(args.timeouts),
+        placement: args.placement,
+        description: Some(dfs_runtime::own_description::own_description(Some(&args.point))),
         risk_report: Default::default(),
     };
     let mut fs = Fs::new(config, options, clock::now(), random.next())
-        .with_max_replicas(extra.max_replicas)
+        .with_max_replicas(args.max_replicas)
         .with_read_only_probe(ReadOnlyProbe {
             point: args.point.clone(),
             is_read_only: remount::is_read_only,
         });
     fs.set_identify(Identify { caller: Context::identify, controls_quotas: Context::sees_trusted });
     fs.set_environment(environment);
-    crate::internal::set_threads(&mut fs, syscall_probe::ProcThreads::default());
+    fs.set_threads(syscall_probe::ProcThreads::default());
     fs.readers.allows_updates = Some(Box::new(remount::watch_atime_flags(args.point.clone())));
-    if extra.nocache {
-        crate::internal::disable_kernel_caches(&mut fs);
+    if args.nocache {
+        fs.disable_kernel_caches();
     }
     Ok(fs)
 }
@@ -458,19 +456,18 @@ fn new_fs(
 /// if the cluster is permanently lost, and is dropped when the thread exits.
 fn start_server(
     args: &Args,
-    extra: &ExtraArgs,
     secret: Option<SecretFile>,
     nodes: &[Address],
     cluster_lost_sender: Sender<Status>,
 ) -> Result<(Remote, JoinHandle<()>), String> {
-    let fs = new_fs(args, extra, nodes, ClusterId(0))?;
+    let fs = new_fs(args, nodes, ClusterId(0))?;
     let failed = |error| format!("cannot start a thread: {error}");
     let mut options = driver::Options::default();
-    options.threads = extra.threads;
+    options.threads = args.threads;
     options.lock_time = args.http.is_some().then(driver::LockTime::default);
     let mut server = Server::new(fs, cluster_lost_sender);
     server.driver_options = options.clone();
-    server.keeps_submounts = extra.keep_submounts;
+    server.keeps_submounts = args.keep_submounts;
     let closures;
     (closures, server.closures) = unbounded();
     let (server, thread) =
@@ -486,7 +483,7 @@ fn start_server(
         .map_err(|status| status.text().to_string())?;
 
     let remote = Remote { server, closures };
-    long_waits::watch(remote.clone(), extra.timeouts.operator, systemd::is_shutting_down)
+    long_waits::watch(remote.clone(), args.timeouts.operator, systemd::is_shutting_down)
         .map_err(failed)?;
     Ok((remote, thread))
 }
@@ -534,14 +531,13 @@ impl MountProcess {
     fn serve(
         &mut self,
         args: &Args,
-        extra: &ExtraArgs,
         nodes: &[Address],
         remote: &Remote,
         secret: Option<SecretFile>,
         announce: impl FnOnce(&str) -> Result<(), String>,
     ) -> Result<Ending, String> {
         let start_over = || {
-            let fs = new_fs(args, extra, nodes, ClusterId(0))?;
+            let fs = new_fs(args, nodes, ClusterId(0))?;
             remote.run(move |server, now| server.replace_fs(now, fs));
             Ok(())
         };
@@ -550,7 +546,7 @@ impl MountProcess {
         log_unreachable_nodes(true);
         self.has_session = true;
         // The node may have started while this process was waiting for one.
-        if extra.are_nodes_discovered && secret.is_none() {
+        if args.are_nodes_discovered && secret.is_none() {
             check_discovered(nodes)?;
         }
         if self.embedded.is_some() && !geteuid().is_root() {
@@ -573,7 +569,7 @@ impl MountProcess {
         }
         let (signals, guard_log) = (&self.signals, GuardLog::open(args));
         let attachment =
-            Attachment { args, extra, remote, cluster: map.cluster, has_saves, signals, guard_log };
+            Attachment { args, remote, cluster: map.cluster, has_saves, signals, guard_log };
         let mounted = self.mounted.insert(attachment.run()?);
         let point = args.point.display();
         if let Err(reason) = mounted.resume(remote, secret.clone()) {
@@ -581,7 +577,7 @@ impl MountProcess {
         }
         let is_adopted = mounted.predecessor.is_some();
         // A user's signal was meant to cancel the replacement, not to unmount.
-        if is_adopted && extra.supervised.is_none() && signals.try_iter().count() > 0 {
+        if is_adopted && args.supervised.is_none() && signals.try_iter().count() > 0 {
             mounting::print_notice(&format!("{point}: already taken over; ignoring the signal"));
         }
         let guard_check = tick(GUARD_CHECK_INTERVAL);
@@ -641,7 +637,7 @@ impl MountProcess {
                     next_cluster_check = after(next_cluster::RETRY);
                     match next_cluster::find(nodes, secret.clone()) {
                         NextCluster::WithSaves(cluster) => {
-                            let fs = new_fs(args, extra, nodes, cluster)?;
+                            let fs = new_fs(args, nodes, cluster)?;
                             if self.switch_to(cluster, fs, remote) {
                                 (has_saves, next_cluster_check) = (true, never());
                                 _record = publish(cluster);

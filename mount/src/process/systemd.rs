@@ -19,7 +19,7 @@ pub(super) fn is_shutting_down() -> bool {
 
 /// Marks this mount in `dfs sessions`. On a saver, dfs-node.service waits while it sees the mark.
 pub(super) fn report_shutdown(remote: &Remote, point: &Path, is_shutting_down: bool) {
-    let mut description = dfs_runtime::internal::own_description(Some(point));
+    let mut description = dfs_runtime::own_description::own_description(Some(point));
     if is_shutting_down {
         description.program += " (shutting down)";
     }

@@ -1,7 +1,7 @@
 //! Finds the options of `dfs-mount` that have no effect.
 
 use clap::ArgMatches;
-use dfs_runtime::internal::UnusedOptions;
+use dfs_runtime::options::unused::UnusedOptions;
 
 use super::args::MountOptions;
 

@@ -1,6 +1,5 @@
 //! Tests what a successor reports after a crash.
 
-use dfs_mount::internal;
 use dfs_proto::random::Random;
 
 use super::losses::{
@@ -16,7 +15,7 @@ impl World {
         let config = Config { caches: true, writeback: true, ..config(session) };
         self.mounts[0] = Fs::new(config, Options::default(), self.now, session);
         self.run_until("the new session", |world| world.mounts[0].cluster().is_some());
-        internal::recover(&mut self.mounts[0], self.now, &self.ledgers[0]);
+        self.mounts[0].recover_from(self.now, &self.ledgers[0]);
     }
 
     pub fn sync(&mut self, ino: InodeId, handle: Handle) -> bool {

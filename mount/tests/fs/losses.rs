@@ -1,6 +1,6 @@
 //! Tests which calls report lost changes.
 
-use dfs_client::internal::Environment;
+use dfs_client::environment::Environment;
 use dfs_proto::wire::namespace::RenameMode;
 
 use super::*;
@@ -224,7 +224,7 @@ fn durable_close_fails_only_for_descriptors_that_were_open_at_the_loss() {
     for lose in [World::lose_session, fail_commit] {
         let world = &mut caching_world(1);
         let durable = Environment { is_durable: true, ..Environment::default() };
-        dfs_mount::internal::set_environment(&mut world.mounts[0], durable);
+        world.mounts[0].set_environment(durable);
         let (old, Attributes { ino, .. }) = world.create("f");
         world.write(ino, old, 0, b"lost", WriteKind::At);
         lose(world);

@@ -8,7 +8,6 @@ use dfs_client::{Config, Event};
 use dfs_mount::fs::requests::{Context, KernelInvalidation, Reply, Request};
 use dfs_mount::fs::translate::Options;
 use dfs_mount::fs::{Fs, FsOutput};
-use dfs_mount::internal;
 use dfs_node::node::{Node, NodeConfig, NodeOutput, Start};
 use dfs_proto::link::{Hello, LinkAction, LinkEvent, LinkId};
 use dfs_proto::status::Status;
@@ -81,7 +80,7 @@ impl World {
         );
         let mount = |(number, config): (u64, Config)| {
             let mut fs = Fs::new(config, Options::default(), now, seed ^ number);
-            internal::start_ledger(&mut fs);
+            fs.start_ledger();
             fs
         };
         World {
@@ -221,7 +220,7 @@ impl World {
                     FsOutput::Done { .. } => {}
                 }
             }
-            internal::write_ledger(&mut self.mounts[mount], &mut self.ledgers[mount]);
+            self.mounts[mount].write_ledger(&mut self.ledgers[mount]);
             self.mounts[mount].check_invariants();
         }
         self.woken_by_request = None;

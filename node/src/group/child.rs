@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs_node::args::Options;
-use dfs_node::event_loop::Stop;
-use dfs_node::internal::{self, Extras};
+use dfs_node::event_loop::{self, Stop};
 use dfs_node::node::Node;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId};
@@ -55,12 +54,7 @@ pub fn stop_signals() -> SigSet {
 
 /// Forks a node, whose log lines carry `number`. The caller blocks the [`stop_signals`] and
 /// [`STOP_NOW`], so that they stay pending until the node can handle them.
-pub fn spawn(
-    number: usize,
-    options: Options,
-    extras: &Extras,
-    socket: &UnixDatagram,
-) -> nix::Result<Pid> {
+pub fn spawn(number: usize, options: Options, socket: &UnixDatagram) -> nix::Result<Pid> {
     let supervisor = getpid();
     // SAFETY: the supervisor never starts a thread, so the child inherits no held locks.
     if let ForkResult::Parent { child } = unsafe { fork() }? {
@@ -69,7 +63,7 @@ pub fn spawn(
     let _span = tracing::error_span!("node", number).entered();
     let result = handle_signals(supervisor)
         .map_err(|error| format!("cannot handle signals: {error}"))
-        .and_then(|()| serve(options, extras, socket));
+        .and_then(|()| serve(options, socket));
     let Err(error) = result else { std::process::exit(0) };
     send(socket, &Report { pid: getpid().as_raw(), error: Some(error), ..Report::default() });
     std::process::exit(1)
@@ -100,7 +94,7 @@ fn handle_signals(supervisor: Pid) -> nix::Result<()> {
     signals.thread_unblock()
 }
 
-fn serve(mut options: Options, extras: &Extras, socket: &UnixDatagram) -> Result<(), String> {
+fn serve(mut options: Options, socket: &UnixDatagram) -> Result<(), String> {
     // The secret may have been rotated since the supervisor read it. Reread only a regular file,
     // because a pipe cannot be read twice.
     if let Some(secret) = options.secret.as_mut().filter(|secret| secret.path().is_file()) {
@@ -130,7 +124,7 @@ fn serve(mut options: Options, extras: &Extras, socket: &UnixDatagram) -> Result
         send(socket, &report);
     };
     let ready = |address: &Address, _, _| _ = listen.set(address.clone());
-    internal::serve(&options, extras, &STOP, ready, Some(&mut observe))
+    event_loop::serve_supervised(&options, &STOP, ready, Some(&mut observe))
 }
 
 /// Drops the report if the socket is full, so that a stalled supervisor cannot stall the node.

@@ -6,7 +6,8 @@ use dfs_proto::types::Address;
 use dfs_runtime::options::parse_node_memory;
 
 /// Checks that there are enough ports and memory for `count` nodes.
-pub fn check_usage(args: &Args, count: u16) -> Result<(), String> {
+pub fn check_usage(args: &Args) -> Result<(), String> {
+    let count = args.count;
     let addresses =
         [("--listen", &args.listen), ("--advertise", &args.advertise), ("--http", &args.http)];
     for (option, address) in addresses {
@@ -26,13 +27,13 @@ pub fn check_usage(args: &Args, count: u16) -> Result<(), String> {
 }
 
 /// Like [`Args::memory_limit`], for all nodes together.
-pub fn memory_limit(args: &Args, count: u16) -> Option<u64> {
-    Some(args.memory_limit()? + u64::from(count - 1) * dfs_node::args::LIMIT_HEADROOM)
+pub fn memory_limit(args: &Args) -> Option<u64> {
+    Some(args.memory_limit()? + u64::from(args.count - 1) * dfs_node::args::LIMIT_HEADROOM)
 }
 
 /// The options of the node at `index`. Only the first node bootstraps, and only nodes listed in
 /// `--peers` take part in cluster formation. The others join, so machines can differ in `count`.
-pub fn of_node(group: &Options, count: u16, index: u16) -> Options {
+pub fn of_node(group: &Options, index: u16) -> Options {
     let listen = nth_address(&group.listen, index);
     let advertise = group.advertise.as_ref().map(|first| nth_address(first, index));
     let own_address = advertise.as_ref().unwrap_or(&listen);
@@ -45,11 +46,11 @@ pub fn of_node(group: &Options, count: u16, index: u16) -> Options {
         listen,
         advertise,
         start,
-        memory: group.memory / u64::from(count),
+        memory: group.memory / u64::from(group.count),
+        // Only the first node saves, which is the one that `--peers` lists.
+        saves: group.saves.clone().filter(|_| index == 0),
         http: group.http.as_ref().map(|first| nth_address(first, index)),
-        // A new cluster normally stays on an old protocol version for a while, so that older
-        // releases can join. Skip that wait, because old versions may place all replicas of a chunk
-        // on one host.
+        // A group that forms a cluster by itself has no node of the previous release to wait for.
         one_release: group.one_release || matches!(group.start, Start::Bootstrap { .. }),
         // Only the supervisor talks to systemd.
         watchdog: None,
@@ -82,12 +83,16 @@ mod tests {
 
     use super::*;
 
-    fn args(line: &str) -> Args {
-        Args::parse_from(["dfs-node", "--insecure"].into_iter().chain(line.split(' ')))
+    fn args(count: u16, line: &str) -> Args {
+        Args::parse_from(
+            ["dfs-node", "--insecure", &format!("--count={count}")]
+                .into_iter()
+                .chain(line.split(' ')),
+        )
     }
 
     fn three_nodes(line: &str) -> [Options; 3] {
-        [0, 1, 2].map(|index| of_node(&args(line).options().unwrap(), 3, index))
+        [0, 1, 2].map(|index| of_node(&args(3, line).options().unwrap(), index))
     }
 
     #[test]
@@ -114,14 +119,14 @@ mod tests {
     #[test]
     fn ports_and_memory_must_suffice() {
         for line in ["--listen a:65533", "--advertise a:65533", "--http a:65533", "--memory 3M"] {
-            assert_eq!(check_usage(&args(line), 3), Ok(()));
-            assert!(check_usage(&args(line), 4).unwrap_err().contains(&line[..6]), "{line}");
+            assert_eq!(check_usage(&args(3, line)), Ok(()));
+            assert!(check_usage(&args(4, line)).unwrap_err().contains(&line[..6]), "{line}");
         }
     }
 
     #[test]
     fn memory_limit_has_headroom_for_each_node() {
-        assert_eq!(memory_limit(&args("--memory 1GiB"), 4), Some((1280 + 4 * 128) << 20));
-        assert_eq!(memory_limit(&args("--memory 0"), 4), None);
+        assert_eq!(memory_limit(&args(4, "--memory 1GiB")), Some((1280 + 4 * 128) << 20));
+        assert_eq!(memory_limit(&args(4, "--memory 0")), None);
     }
 }

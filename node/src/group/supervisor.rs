@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use dfs_node::args::{Options, Progress};
 use dfs_node::event_loop::SAME_SIGNAL_WITHIN;
-use dfs_node::internal::Extras;
 use dfs_node::node::Start;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId};
@@ -56,7 +55,6 @@ impl Slot {
 
 struct Supervisor {
     slots: Vec<Slot>,
-    extras: Extras,
     signals: SignalFd,
     reports: UnixDatagram,
     /// The other end of `reports`, which all nodes share.
@@ -73,9 +71,9 @@ struct Supervisor {
 }
 
 /// Runs the nodes until all have stopped. The process must have only one thread.
-pub fn run(group: &Options, extras: &Extras) -> Result<(), String> {
-    let mut supervisor = Supervisor::new(group, extras)
-        .map_err(|error| format!("cannot supervise the nodes: {error}"))?;
+pub fn run(group: &Options) -> Result<(), String> {
+    let mut supervisor =
+        Supervisor::new(group).map_err(|error| format!("cannot supervise the nodes: {error}"))?;
     let interval = group.watchdog.map_or(Duration::MAX, |watchdog| watchdog.interval);
     let interval = interval.min(REPORT_INTERVAL);
     let mut notify_at = Time(0);
@@ -101,8 +99,8 @@ pub fn run(group: &Options, extras: &Extras) -> Result<(), String> {
 }
 
 impl Supervisor {
-    fn new(group: &Options, extras: &Extras) -> io::Result<Self> {
-        let count = extras.count;
+    fn new(group: &Options) -> io::Result<Self> {
+        let count = group.count;
         // An inherited `SIG_IGN` would discard the nodes' exit statuses.
         // SAFETY: no handler is installed.
         unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) }?;
@@ -113,14 +111,13 @@ impl Supervisor {
         report_sender.set_nonblocking(true)?;
         let slot = |index| Slot {
             number: usize::from(index) + 1,
-            options: options::of_node(group, count, index),
+            options: options::of_node(group, index),
             pid: None,
             start_at: Time(0),
             report: Report::default(),
         };
         Ok(Supervisor {
             slots: (0..count).map(slot).collect(),
-            extras: extras.clone(),
             signals: SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK)?,
             reports,
             report_sender,
@@ -145,10 +142,7 @@ impl Supervisor {
                     continue; // The first node is still bootstrapping.
                 }
             }
-            // Only the first node saves, which is the one that `--peers` lists.
-            let saves = self.extras.saves.clone().filter(|_| slot.number == 1);
-            let extras = Extras { saves, ..self.extras.clone() };
-            match child::spawn(slot.number, options, &extras, &self.report_sender) {
+            match child::spawn(slot.number, options, &self.report_sender) {
                 Ok(pid) => {
                     tracing::info!(number = slot.number, %pid, "started a node");
                     self.slots[index].pid = Some(pid);

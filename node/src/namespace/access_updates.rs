@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use dfs_proto::types::Timestamp;
-use dfs_proto::wire::internal::access_times::MarkedFiles;
+use dfs_proto::wire::access_times::MarkedFiles;
 
 /// Maximum size of the kept updates. They fit in one reply.
 const KEPT_BYTES_MAX: usize = 2 << 20;

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::XattrRequest;
 use dfs_proto::limits;
+use dfs_proto::posix::xattr_rules::XattrRequest;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ROOT, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{Op, OpReply};

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::internal::breakdown::Breakdown;
+use dfs_proto::wire::breakdown::Breakdown;
 
 use super::Namespace;
 use super::tables::{NameBytes, Slot};

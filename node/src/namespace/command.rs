@@ -12,11 +12,12 @@ use dfs_proto::types::{
     UploadId,
 };
 use dfs_proto::wire::codec;
-use dfs_proto::wire::internal::mount_risks::{MountOrigin, RiskReport};
-use dfs_proto::wire::internal::saves::SavesState;
-use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
+use dfs_proto::wire::compressed::SizedReplica;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::message::HeldReplica;
+use dfs_proto::wire::mount_risks::{MountOrigin, RiskReport};
 use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::saves::SavesState;
 use serde::{Deserialize, Serialize};
 
 /// Byte offset of the protocol level in an encoded log entry. The level overwrites the two high

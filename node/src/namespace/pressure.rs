@@ -8,7 +8,7 @@
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
-use dfs_proto::wire::internal::MemoryPressure;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::namespace::OpReply;
 
 use super::state::Namespace;

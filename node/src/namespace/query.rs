@@ -1,15 +1,15 @@
 //! Read-only queries: lookup, getattr, readdir, file layouts and others. The caller has checked
 //! that this node is the leader.
 
-use dfs_proto::internal::{extents_digest, replaced_range};
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, ChunkHash, Cookie, InodeId, Name, ROOT, SNAPSHOTS};
-use dfs_proto::wire::file_page::{FilePage, PageBuilder, Row, may_have_row};
+use dfs_proto::wire::conditional_write::{extents_digest, replaced_range};
+use dfs_proto::wire::file_page::{PageBuilder, Row, may_have_row};
 use dfs_proto::wire::namespace::{
-    ChunkLocation, DirectoryEntry, Extent, FileLayout, LayoutVersion, Patch, Query, QueryReply,
-    Source,
+    ChunkLocation, DirectoryEntry, Extent, FileLayout, FilePage, LayoutVersion, Patch, Query,
+    QueryReply, Source,
 };
 
 use super::state::Namespace;

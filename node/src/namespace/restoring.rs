@@ -6,8 +6,8 @@
 //! chunks back: they are still charged, and it only needs room for a scratch file's metadata.
 
 use dfs_proto::types::{InodeId, ROOT, SessionId, Timestamp};
-use dfs_proto::wire::internal::saves;
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
+use dfs_proto::wire::saves;
 
 use super::state::Namespace;
 use super::tables::Inode;

@@ -15,9 +15,9 @@ use dfs_proto::types::{
     Attributes, ChunkHash, ClusterId, FileKind, InodeId, Name, NodeId, ROOT, SessionId, Timestamp,
 };
 use dfs_proto::wire::codec;
-use dfs_proto::wire::internal::MemoryPressure;
-use dfs_proto::wire::internal::saves::SavesState;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::namespace::{NewKind, Space};
+use dfs_proto::wire::saves::SavesState;
 use serde::{Deserialize, Serialize};
 
 use super::access_updates::RecentUpdates;

@@ -23,7 +23,7 @@ const _: () = assert!(
 
 /// How long a cluster whose members have all been signalled waits for a new or restarted node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Linger {
+pub struct Linger {
     /// `--linger`, if it was given.
     pub time: Option<Duration>,
     /// `--count`: how many nodes stop and restart together with this one, including itself.

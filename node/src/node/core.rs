@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::internal::MachineKey;
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
+use dfs_proto::machine::MachineKey;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Term, Timestamp};
@@ -232,7 +232,7 @@ impl Node {
         self.metadata.tasks.run_round_at(self.io.now);
     }
 
-    pub(crate) fn set_linger(&mut self, linger: Linger) {
+    pub fn set_linger(&mut self, linger: Linger) {
         self.io.linger = linger;
     }
 
@@ -392,11 +392,17 @@ impl Node {
         self.metadata.cluster_time(&self.io)
     }
 
-    pub(crate) fn proposed_revocations(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
+    /// The tasks of a node with `--saves`, for a driver that runs them.
+    pub fn saver(&mut self) -> Option<&mut Saver> {
+        self.saver.as_mut()
+    }
+
+    /// The revocations that the leader has proposed: their sessions, and the first inode of each.
+    pub fn proposed_revocations(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
         self.metadata.tasks.revocations()
     }
 
-    pub(crate) fn inject_sharing_bug(&mut self, bug: SharingBug) {
+    pub fn inject_sharing_bug(&mut self, bug: SharingBug) {
         self.io.sharing_bug = Some(bug);
     }
 

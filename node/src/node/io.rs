@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{
@@ -20,17 +19,17 @@ use dfs_proto::link::{
 };
 use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs_proto::random::Random;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::time::Time;
 use dfs_proto::types::{
     Address, ChunkHash, ClusterId, NodeId, SessionId, Term, Timestamp, UploadId,
 };
 use dfs_proto::wire::activity::{ClientActivity, Operation};
 use dfs_proto::wire::fsck::Upload;
-use dfs_proto::wire::internal::PROGRESS_NOTICE;
-use dfs_proto::wire::internal::patience::WAIT_NOTICE;
 use dfs_proto::wire::message::{
-    Body, Failure, HeldReplica, Notice, RaftKind, RaftMessage, Request, Response,
+    Body, Failure, HeldReplica, Notice, PROGRESS_NOTICE, RaftKind, RaftMessage, Request, Response,
 };
+use dfs_proto::wire::patience::WAIT_NOTICE;
 
 use super::absent_clients::AbsentClients;
 use super::activity::{Activity, failure_of, inline_bytes_of_response};

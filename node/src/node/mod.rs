@@ -26,10 +26,10 @@ pub(crate) mod leader;
 mod membership;
 mod overview;
 mod replication;
-pub(crate) mod saver;
+pub mod saver;
 
 pub use self::core::Node;
-pub(crate) use config::Linger;
+pub use config::Linger;
 pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, InjectedBug, NodeConfig, Start};
 pub use io::NodeOutput;
 pub(crate) use saver::Saver;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use dfs_proto::time::Time;
-use dfs_proto::wire::internal::saves::{Order, SaveId, SaveNotes, SaverReport, Task, TaskProgress};
+use dfs_proto::wire::saves::{Order, SaveId, SaveNotes, SaverReport, Task, TaskProgress};
 
 /// How often a saver reports to the leader, and gets an order.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);

@@ -29,10 +29,10 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity::chunk_charge;
+use dfs_proto::cluster::locality::{displaced_target, order_with_local};
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{displaced_target, order_with_local};
 use dfs_proto::limits::{REPAIR_MARGIN_SHARE, REPAIR_WALK_VISITS};
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, Epoch, NodeId, UploadId};

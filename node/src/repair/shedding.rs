@@ -8,7 +8,7 @@
 
 use dfs_proto::cluster::capacity::chunk_charge;
 use dfs_proto::types::NodeId;
-use dfs_proto::wire::internal::MemoryPressure;
+use dfs_proto::wire::membership::MemoryPressure;
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Namespace, PlacedChunk, count_replicas};

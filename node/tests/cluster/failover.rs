@@ -267,9 +267,7 @@ fn no_lease_while_revocation_is_pending() {
         }
         world.paused = None;
         let silent = SessionId(SESSION + 1);
-        let is_revoked = |world: &World| {
-            dfs_node::internal::is_suspended(world.node(leader).namespace(), silent)
-        };
+        let is_revoked = |world: &World| world.node(leader).namespace().is_suspended(silent);
         assert!(!is_revoked(&world), "the revocation is not committed yet");
         world.run_until("the revocation", is_revoked);
         assert!(matches!(world.call(renewal(1)), Ok(Response::Suspended(_))));

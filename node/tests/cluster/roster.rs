@@ -6,9 +6,9 @@ use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::sessions::{ClientDescription, SessionReport};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{LockOutcome, LockWait, Op, OpReply, SetLock};
+use dfs_proto::wire::sessions::{ClientDescription, SessionReport};
 
 use super::world::{CLIENT, OTHER, World, renewal};
 

@@ -1,6 +1,6 @@
 //! Several or all nodes stop at once: preemption, `--linger` and `dfs shutdown`.
 
-use dfs_node::internal::Extras;
+use dfs_node::node::Linger;
 
 use super::drain::{leave, replica_count};
 use super::shrinking::{LONG, assert_nothing_lost, start, store};
@@ -10,7 +10,7 @@ const LINGER: Duration = Duration::from_secs(60);
 
 fn signal_all(world: &mut World, linger: Duration) {
     for port in Vec::from_iter(world.nodes.keys().copied()) {
-        Extras { linger: Some(linger), ..Extras::default() }.configure(world.node_mut(port));
+        world.node_mut(port).set_linger(Linger { time: Some(linger), group_size: 0 });
         leave(world, port);
     }
 }

@@ -280,7 +280,7 @@ fn open_sessions(world: &mut World, clients: std::ops::Range<usize>, request: &R
 /// Nor can the library take the sessions that mounts and commands need.
 #[test]
 fn dead_sessions_do_not_block_new_ones() {
-    use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+    use dfs_proto::wire::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
     let mut world = World::three_nodes(76);
     let leader = world.leader().unwrap();
     let open = Request::OpenLibrarySession(false);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint, value_parser};
 use dfs_runtime::entropy;
-use dfs_runtime::internal::log_warning;
+use dfs_runtime::options::log_level::log_warning;
 use dfs_runtime::options::{self, Size};
 
 use crate::failure::Failure;

@@ -13,7 +13,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use dfs_proto::types::{Address, ChunkHash};
 use dfs_proto::wire::access::Access;
-use dfs_runtime::internal::UnusedOptions;
+use dfs_runtime::options::unused::UnusedOptions;
 use dfs_runtime::options::{self, LogFormat};
 use dfs_runtime::secret::Encryption;
 
@@ -104,7 +104,7 @@ command's exit code, like `sh -e`.";
 /// Store, fetch and inspect files in a dfs cluster, and manage the cluster.
 #[derive(Debug, Parser)]
 #[command(name = "dfs", about, max_term_width = 100, subcommand_required = true)]
-#[command(version = dfs_runtime::internal::version_text(), mut_subcommands = examples::append)]
+#[command(version = dfs_runtime::version::version_text(), mut_subcommands = examples::append)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,

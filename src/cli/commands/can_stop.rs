@@ -9,8 +9,8 @@ use dfs_proto::cluster::map::MemberState;
 use dfs_proto::health;
 use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::types::NodeId;
-use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{MemberReport, StatusReport};
+use dfs_proto::wire::sessions::SessionReport;
 use dfs_runtime::timeout::Timeout;
 
 use super::sessions::place_text;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use dfs_proto::health::{metadata_limit, percent_of_metadata};
 use dfs_proto::status::Status;
-use dfs_proto::wire::internal::breakdown::Breakdown;
+use dfs_proto::wire::breakdown::Breakdown;
 use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{Query, QueryReply, Space};
 use serde_json::{Value, json};

@@ -17,10 +17,11 @@ use dfs_proto::limits::PROTOCOL_VERSION;
 use dfs_proto::types::{Address, ClusterId};
 use dfs_proto::wire::frame::{Endpoints, FrameKind, Header};
 use dfs_proto::wire::message::{MemberReport, StatusReport};
-use dfs_runtime::internal::{
-    drops_large_packets, is_refusal, loopback_warning, resolve_name, version_text,
-};
+use dfs_runtime::discovery::host_name::{loopback_warning, resolve_name};
+use dfs_runtime::discovery::large_packets::drops_large_packets;
+use dfs_runtime::net::connect::is_refusal;
 use dfs_runtime::text::read_lossy;
+use dfs_runtime::version::version_text;
 use dfs_runtime::{clock, options};
 use nix::sys::resource::{Resource, getrlimit};
 

@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use dfs_client::Totals;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
+use dfs_proto::wire::namespace::Totals;
 use serde_json::{Value, json};
 
 use crate::failure::Failure;

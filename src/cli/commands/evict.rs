@@ -7,9 +7,9 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dfs_client::internal::{DataCall, submit_data};
+use dfs_client::calls::whole_chunks::DataCall;
 use dfs_proto::limits;
-use dfs_proto::wire::internal::sessions::SessionReport;
+use dfs_proto::wire::sessions::SessionReport;
 use dfs_runtime::clock;
 
 use super::sessions::{address, host, id, place_text};
@@ -46,7 +46,7 @@ pub fn run(store: &Store, name: &str) -> Result<(), Failure> {
     }
 
     // Their leases run out together.
-    let start = |it: &&SessionReport| submit_data(store.client(), DataCall::Evict(it.client));
+    let start = |it: &&SessionReport| store.client().submit_data(DataCall::Evict(it.client));
     let evictions = Vec::from_iter(evicted.iter().map(start));
     for (session, eviction) in evicted.into_iter().zip(evictions) {
         eviction.and_then(|eviction| eviction.wait()).map_err(failure)?;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use dfs_runtime::internal::{monitor_key, write_monitor_key};
+use dfs_runtime::monitor_key::{monitor_key, write_monitor_key};
 use dfs_runtime::secret::{self, Encryption, Key, SecretFile};
 
 use crate::args::KeyRole;

@@ -45,8 +45,6 @@ pub(crate) mod unmount;
 use std::ffi::OsString;
 use std::path::Path;
 
-use dfs_client::internal::set_inspecting;
-
 use self::copy::archive::pack::Holes;
 use self::operands::Operands;
 use self::route::{Connection, Route};
@@ -81,7 +79,7 @@ pub fn run_in_session(global: &Global, store: &Store, operands: &Operands) -> Re
     slips::refuse_protected(operands)?;
     slips::confirm_emptying_root(store, operands)?;
     let is_save = matches!(command, ClusterCommand::Save { .. });
-    set_inspecting(store.client(), is_save || command.inspects_files() || command.ignores_files());
+    store.client().set_inspecting(is_save || command.inspects_files() || command.ignores_files());
     let result = dispatch(global, store, operands);
     // After other failures, the cluster may not answer.
     let is_answered = result.as_ref().err().is_none_or(Failure::is_finding);

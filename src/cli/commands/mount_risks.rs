@@ -2,7 +2,7 @@
 
 use dfs_client::Client;
 use dfs_proto::status::Status;
-use dfs_proto::wire::internal::mount_risks::{MountAtRisk, MountState};
+use dfs_proto::wire::mount_risks::{MountAtRisk, MountState};
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use crate::failure::short_list;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
-use dfs_runtime::internal::{cluster_of, own_process_of, working_mount};
+use dfs_runtime::discovery::mount_identity::{cluster_of, own_process_of};
+use dfs_runtime::discovery::mounted::working_mount;
 use dfs_runtime::mountinfo::{self, MountEntry};
 use dfs_runtime::text::read_lossy;
 

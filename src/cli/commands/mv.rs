@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-use dfs_client::internal::LastLink;
+use dfs_client::blocking::links::LastLink;
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
 

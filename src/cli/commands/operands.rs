@@ -11,9 +11,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dfs_client::internal::{LastLink, real_path};
+use dfs_client::blocking::links::{LastLink, real_path};
 use dfs_proto::status::Status;
-use dfs_runtime::internal::{cluster_of, working_mount};
+use dfs_runtime::discovery::mount_identity::cluster_of;
+use dfs_runtime::discovery::mounted::working_mount;
 use dfs_runtime::mountinfo::{self, MountEntry};
 
 use super::copy::destination::has_same_ctime;

@@ -2,9 +2,10 @@
 
 use std::iter;
 
-use dfs_client::{Error, Quota, QuotaLimits};
+use dfs_client::Error;
 use dfs_proto::status::Status;
 use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::wire::quota::{Quota, QuotaLimits};
 use dfs_runtime::options::parse_size;
 use serde_json::{Value, json};
 

@@ -4,7 +4,8 @@
 use std::mem;
 use std::path::Path;
 
-use dfs_client::internal::{Removal, RemovalError, Snapshots, Target, attributes};
+use dfs_client::blocking::queries::attributes;
+use dfs_client::blocking::removal::{Removal, RemovalError, Snapshots, Target};
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;

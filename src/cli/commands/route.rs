@@ -9,15 +9,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dfs_client::internal::set_inspecting;
 use dfs_proto::address;
 use dfs_proto::types::Address;
 use dfs_proto::wire::access::Access;
-use dfs_runtime::discovery::{local_node, probe};
-use dfs_runtime::internal::{
-    admits, choose_from_here, choose_mounted, cluster_of, is_among, listed_nodes, passed_over,
-    secret_for, secret_in, working_mount,
+use dfs_runtime::discovery::mount_identity::{cluster_of, listed_nodes};
+use dfs_runtime::discovery::mounted::{
+    admits, choose_from_here, choose_mounted, passed_over, secret_in, working_mount,
 };
+use dfs_runtime::discovery::{local_node, probe};
+use dfs_runtime::job_secret::{is_among, secret_for};
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::secret::SecretFile;
 use nix::unistd::geteuid;
@@ -336,7 +336,7 @@ fn open(global: Global, command: &ClusterCommand) -> Result<Connection, Failure>
         }
         Store::open_in_background(&global)?
     };
-    set_inspecting(store.client(), true); // The checks of the paths must not revoke anything.
+    store.client().set_inspecting(true); // The checks of the paths must not revoke anything.
     Ok(Connection { global, store })
 }
 

@@ -5,10 +5,8 @@ use std::time::Duration;
 use dfs_proto::health::count;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::ROOT;
-use dfs_proto::wire::internal::patience::AwaitedClient;
-use dfs_proto::wire::internal::sessions::{
-    ClientDescription, ClientOrigin, HeldLock, SessionReport,
-};
+use dfs_proto::wire::patience::AwaitedClient;
+use dfs_proto::wire::sessions::{ClientDescription, ClientOrigin, HeldLock, SessionReport};
 use serde_json::{Value, json};
 
 use crate::failure::{Failure, short_list};

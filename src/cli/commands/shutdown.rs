@@ -13,9 +13,9 @@ use dfs_proto::cluster::map::MemberState;
 use dfs_proto::health::{self, Code, count};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
-use dfs_proto::wire::internal::mount_risks::MountState;
 use dfs_proto::wire::message::StatusReport;
-use dfs_runtime::internal::may_be_running;
+use dfs_proto::wire::mount_risks::MountState;
+use dfs_runtime::discovery::running::may_be_running;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
 

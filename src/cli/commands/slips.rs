@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use dfs_runtime::internal::working_mount;
+use dfs_runtime::discovery::mounted::working_mount;
 
 use super::copy::destination::selects_contents;
 use super::operands::{Operand, Operands, Role, check_namesake, from_root, serves};

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use dfs_client::{Client, Totals};
+use dfs_client::Client;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
-use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply, SnapshotSize, WithSnapshots};
+use dfs_proto::wire::namespace::{
+    DirectoryEntry, Query, QueryReply, SnapshotSize, Totals, WithSnapshots,
+};
 use dfs_proto::wire::snapshots::{Comparison, SNAPSHOT_BATCH_MAX};
 use serde_json::{Value, json};
 

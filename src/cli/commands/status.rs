@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use dfs_proto::health::{self, Code, Problem, Severity};
 use dfs_proto::types::Timestamp;
-use dfs_proto::wire::internal::saves::SavesReport;
 use dfs_proto::wire::message::{MemberReport, RepairReport, StatusReport};
-use dfs_runtime::internal::state_text;
+use dfs_proto::wire::saves::SavesReport;
+use dfs_runtime::http::status::state_text;
 use serde_json::{Value, json};
 
 use crate::args::Global;

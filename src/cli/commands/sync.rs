@@ -9,7 +9,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use dfs_proto::types::ClusterId;
-use dfs_runtime::internal::{published_by, serves};
+use dfs_runtime::discovery::fuse_server::serves;
+use dfs_runtime::discovery::published::published_by;
 use dfs_runtime::mountinfo::{self, MountEntry};
 
 use crate::failure::Failure;

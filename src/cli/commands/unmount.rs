@@ -8,9 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use dfs_runtime::internal::{as_umount, resolve_parent, serves};
+use dfs_runtime::discovery::fuse_server::{resolve_parent, serves};
 use dfs_runtime::mountinfo::{self, MountEntry};
 use dfs_runtime::timeout::Timeout;
+use dfs_runtime::unmounting::as_umount;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 

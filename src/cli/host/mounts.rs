@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 use std::{env, fs, io};
 
 use dfs_proto::types::ClusterId;
-use dfs_runtime::internal::cluster_of;
+use dfs_runtime::discovery::mount_identity::cluster_of;
 use dfs_runtime::mountinfo::{self, MountEntry};
 
 /// How many symbolic links Linux follows in one path.

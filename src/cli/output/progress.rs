@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use dfs_proto::time::Time;
-use dfs_proto::wire::internal::saves::{TaskOutput, TaskProgress};
+use dfs_proto::wire::saves::{TaskOutput, TaskProgress};
 use dfs_runtime::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 

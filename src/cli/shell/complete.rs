@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::rc::Rc;
 
 use clap::{Command, CommandFactory, ValueHint};
-use dfs_client::internal::LastLink;
+use dfs_client::blocking::links::LastLink;
 use dfs_proto::types::FileKind;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::highlight::Highlighter;

@@ -89,7 +89,7 @@ impl Session {
         }
         let store = self.store.borrow().clone();
         // `cd` and completion must not revoke anything. Each command makes its own choice.
-        dfs_client::internal::set_inspecting(store.client(), true);
+        store.client().set_inspecting(true);
         Ok(store)
     }
 

@@ -7,8 +7,9 @@ use dfs_client::{Client, Error, Options};
 use dfs_proto::health::{self, Code};
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
+use dfs_runtime::discovery::strangers::check_discovered;
 use dfs_runtime::discovery::{local_node, probe};
-use dfs_runtime::internal::{check_discovered, unreachable_nodes, user_refusal, version_refusal};
+use dfs_runtime::net::unreachable::{unreachable_nodes, user_refusal, version_refusal};
 use dfs_runtime::secret::SecretFile;
 
 use crate::args::Global;

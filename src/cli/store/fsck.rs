@@ -19,7 +19,7 @@ const TEMPORARY_FILES_MAX: usize = 10_000;
 impl Store {
     /// The paths of the files that atomic writes are preparing, or have left behind.
     pub fn temporary_files(&self) -> Result<Vec<Vec<u8>>, Failure> {
-        dfs_proto::internal::temporary_files(
+        dfs_proto::fsck::paths::temporary_files(
             |check| self.client.check(None, check),
             TEMPORARY_FILES_MAX,
         )

@@ -12,18 +12,19 @@ mod transfer;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dfs_client::internal::attributes;
+use dfs_client::blocking::Opening;
+use dfs_client::blocking::queries::attributes;
 use dfs_client::{Call, Client, Error, ReadDir, Reply};
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::status::Status;
 use dfs_proto::types::{
     Attributes, ByteRange, ChunkHash, FileKind, InodeId, Name, NodeId, Timestamp,
 };
-use dfs_proto::wire::internal::sessions::SessionReport;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     DirectoryEntry, NewKind, Op, Query, QueryReply, RenameMode, Source, Space,
 };
+use dfs_proto::wire::sessions::SessionReport;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{getegid, geteuid};
 
@@ -48,7 +49,7 @@ impl Store {
     /// any address.
     pub fn open(global: &Global) -> Result<Self, Failure> {
         check_listeners(global)?;
-        dfs_client::internal::connect_reserved(&global.nodes, connect::options(global)?)
+        Client::connect_as(&global.nodes, connect::options(global)?, Opening::Command)
             .map(Store::new)
             .map_err(|error| {
                 connect::restoring(global, &error).unwrap_or(unreachable(global, error))
@@ -66,7 +67,7 @@ impl Store {
     pub fn early_opener(global: &Global) -> Result<impl Fn() -> Result<Self, Failure>, Failure> {
         let options = connect::options(global)?;
         Ok(move || {
-            dfs_client::internal::connect_early(&global.nodes, options.clone())
+            Client::connect_as(&global.nodes, options.clone(), Opening::Early)
                 .map(Store::new)
                 .map_err(|error| unreachable(global, error))
         })
@@ -75,7 +76,7 @@ impl Store {
     /// Starts connecting and returns immediately. Useful for inspecting a cluster that may have no
     /// leader.
     pub fn open_in_background(global: &Global) -> Result<Self, Failure> {
-        dfs_client::internal::connect_early_in_background(&global.nodes, connect::options(global)?)
+        Client::start(&global.nodes, connect::options(global)?, Opening::Early)
             .map(Store::new)
             .map_err(|error| unreachable(global, error))
     }

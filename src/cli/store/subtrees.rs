@@ -1,8 +1,8 @@
 //! Support for commands that use subtree operations (fork, snapshot, measure, recursive remove).
 
-use dfs_client::Totals;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
+use dfs_proto::wire::namespace::Totals;
 
 use super::{Store, TreePath};
 use crate::failure::Failure;

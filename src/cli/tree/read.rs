@@ -17,7 +17,7 @@ use crate::pipelined::{CtrlC, pipelined};
 
 /// The root's extended attribute that holds the save history for `dfs status`. It is never copied
 /// or saved.
-pub const SAVES_ATTRIBUTE: &[u8] = dfs_proto::wire::internal::saves::HISTORY_ATTRIBUTE;
+pub const SAVES_ATTRIBUTE: &[u8] = dfs_proto::wire::saves::HISTORY_ATTRIBUTE;
 
 /// All metadata of an inode.
 #[derive(Clone, Debug)]
@@ -30,7 +30,7 @@ pub struct Details {
 }
 
 pub fn look_up(client: &Client, parent: InodeId, name: &Name) -> Result<InodeId, Status> {
-    Ok(dfs_client::internal::lookup(client, parent, name)?.ino)
+    Ok(dfs_client::blocking::queries::lookup(client, parent, name)?.ino)
 }
 
 /// Fetches the details of each inode. Each input item holds the `attributes` and `attributes_valid`

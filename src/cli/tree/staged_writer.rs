@@ -337,7 +337,7 @@ fn remove_staged(
     (parent, name): (InodeId, Name),
     mut visit: impl FnMut(Attributes),
 ) -> Result<(), Status> {
-    let found = dfs_client::internal::lookup(client, parent, &name)?;
+    let found = dfs_client::blocking::queries::lookup(client, parent, &name)?;
     visit(found);
     if found.kind != FileKind::Directory {
         return client.call(Call::Op(Op::Unlink { parent, name })).map(drop);

@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 use std::process;
 use std::time::Duration;
 
-use dfs_client::internal::{attributes, lookup, xattr};
+use dfs_client::blocking::queries::{attributes, lookup, xattr};
 use dfs_client::{Call, Client, ReadDir, Reply};
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
-use dfs_proto::wire::internal::library::staged_tree_name;
+use dfs_proto::wire::library::staged_tree_name;
 use dfs_proto::wire::namespace::{
     DirectoryEntry, LockWait, NewKind, Op, OpReply, RenameMode, SetAttributes, SetLock,
 };
@@ -29,7 +29,7 @@ use crate::pipelined::{CtrlC, pipelined};
 /// Name prefix of the staging directories of `dfs put`.
 pub const PUT_PREFIX: &str = ".dfs-put-";
 /// Name of the staging directory of `dfs restore`.
-pub const RESTORE: &str = dfs_proto::wire::internal::saves::RESTORE_DIRECTORY;
+pub const RESTORE: &str = dfs_proto::wire::saves::RESTORE_DIRECTORY;
 /// The sticky bit marks a staging directory whose creator holds an `flock` on it while running.
 /// Older releases set neither the bit nor the lock, so their directories may be in use even though
 /// they are unlocked.

@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use dfs_client::internal::{Removal, Snapshots, Target, attributes, snapshot_directory};
+use dfs_client::blocking::queries::{attributes, snapshot_directory};
+use dfs_client::blocking::removal::{Removal, Snapshots, Target};
 use dfs_client::{Call, Client, ReadDir, Reply, Walk, WalkEntry};
 use dfs_proto::cluster::replicas::{REPLICAS_ATTRIBUTE, Replicas};
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrCondition, XattrName};

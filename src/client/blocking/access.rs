@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use dfs_proto::types::{InodeId, Name};
-use dfs_proto::wire::internal::library::StageFile;
+use dfs_proto::wire::library::StageFile;
 use dfs_proto::wire::namespace::Op;
 use dfs_runtime::text::read_lossy;
 
@@ -29,7 +29,7 @@ impl Access {
     }
 }
 
-/// See [`crate::internal::act_as_root`].
+/// See [`crate::blocking::act_as_root`].
 pub(crate) static ACTS_AS_ROOT: AtomicBool = AtomicBool::new(false);
 
 /// Returns the effective user and group of this process.

@@ -9,7 +9,7 @@ use std::path::Path;
 use bytes::Bytes;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, Name};
-use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::library::TOO_MANY_SESSIONS;
 use dfs_proto::wire::namespace::{Query, QueryReply, WriteAt};
 
 use super::access::Access;

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use crossbeam_channel::{Receiver, bounded};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind};
-use dfs_runtime::internal::{own_description, own_hosts};
+use dfs_runtime::own_description::own_description;
+use dfs_runtime::own_hosts::own_hosts;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::{clock, entropy};
 
@@ -29,12 +30,13 @@ const REPEATS_MAX: u32 = 4;
 
 /// Who opens a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opening {
+pub enum Opening {
     Ordinary,
     /// A `FileSystem`, with its default number of worker threads.
     Reconnecting {
         threads: Option<usize>,
     },
+    /// May take a session that is reserved for mounts and commands.
     Command,
     /// A command that does not wait until a new cluster has restored its files.
     Early,
@@ -225,7 +227,6 @@ impl Drop for FileHandle {
 }
 
 /// A submitted call whose reply has not been read yet.
-#[doc(hidden)]
 pub struct Pending {
     outcome: Uninherited<Receiver<Outcome>>,
     connection: Weak<Connection>,

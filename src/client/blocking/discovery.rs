@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::Address;
+use dfs_runtime::discovery::mounted::{choose_from_here, secret_in, working_mount};
 use dfs_runtime::discovery::probe;
-use dfs_runtime::internal::{
-    check_discovered, choose_from_here, secret_for, secret_in, working_mount,
-};
+use dfs_runtime::discovery::strangers::check_discovered;
+use dfs_runtime::job_secret::secret_for;
 use dfs_runtime::options::parse_addresses;
 use dfs_runtime::secret::SecretFile;
 

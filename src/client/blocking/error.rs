@@ -4,8 +4,8 @@ use std::{fmt, io};
 
 use dfs_proto::limits::SESSIONS_MAX;
 use dfs_proto::status::Status;
-use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
-use dfs_runtime::internal::unreachable_nodes;
+use dfs_proto::wire::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+use dfs_runtime::net::unreachable::unreachable_nodes;
 
 /// A status code, together with the operation that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use dfs_proto::link::{LinkAction, LinkEvent};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, Epoch, InodeId};
-use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::library::TOO_MANY_SESSIONS;
 use dfs_proto::wire::namespace::OpReply;
 use once_cell::race::OnceBox;
 

@@ -5,28 +5,28 @@
 
 mod access;
 mod batches;
-pub(crate) mod bindings;
+pub mod bindings;
 mod connection;
 mod discovery;
 pub(crate) mod error;
 pub(crate) mod file;
 pub(crate) mod file_system;
-pub(crate) mod interruption;
-pub(crate) mod links;
+pub mod interruption;
+pub mod links;
 mod lookup;
 mod machine;
 mod open_files;
 mod permissions;
 mod process;
-pub(crate) mod queries;
+pub mod queries;
 mod quotas;
 mod read_dir;
 mod reading;
-pub(crate) mod removal;
+pub mod removal;
 mod session;
-pub(crate) mod staged;
+pub mod staged;
 mod subtrees;
-pub(crate) mod writer;
+pub mod writer;
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -39,20 +39,18 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, Attributes, ByteRange, FileKind, InodeId, Name, NodeId};
 use dfs_proto::wire::fsck::{Check, Checked};
-use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+use dfs_proto::wire::library::TOO_MANY_SESSIONS;
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Query, QueryReply, RenameMode, Space, SyncStage,
 };
-use dfs_runtime::internal::{user_refusal, version_refusal};
+use dfs_runtime::net::unreachable::{user_refusal, version_refusal};
 use dfs_runtime::secret::SecretFile;
 
 pub(crate) use self::access::ACTS_AS_ROOT;
 use self::access::{effective_ids, umask};
 use self::connection::Connection;
-pub(crate) use self::connection::Opening;
-#[doc(hidden)]
-pub use self::connection::Pending;
+pub use self::connection::{Opening, Pending};
 use self::error::{Error, StreamError, context, failure, no_entropy};
 use self::lookup::{path_components, requires_directory};
 use self::machine::{FileUse, Input, Permit, Request};
@@ -153,7 +151,8 @@ impl Client {
         Client::connect_as(nodes, options, Opening::Ordinary)
     }
 
-    pub(crate) fn connect_as(
+    #[doc(hidden)]
+    pub fn connect_as(
         nodes: &[Address],
         options: Options,
         opening: Opening,
@@ -198,11 +197,8 @@ impl Client {
         Client::start(nodes, options, Opening::Ordinary)
     }
 
-    pub(crate) fn start(
-        nodes: &[Address],
-        options: Options,
-        opening: Opening,
-    ) -> Result<Client, Error> {
+    #[doc(hidden)]
+    pub fn start(nodes: &[Address], options: Options, opening: Opening) -> Result<Client, Error> {
         let session_token = driver::draw_token().map_err(no_entropy)?;
         let mut config = Config::with_token(nodes.to_vec(), session_token);
         config.op_timeout = options.op_timeout;
@@ -234,8 +230,9 @@ impl Client {
         self.connection.session()?.permit()
     }
 
-    /// See [`crate::internal::submit_data`].
-    pub(crate) fn submit_data(&self, call: DataCall) -> Result<Pending, Status> {
+    /// Like [`Self::submit`], for a call that transfers whole chunks.
+    #[doc(hidden)]
+    pub fn submit_data(&self, call: DataCall) -> Result<Pending, Status> {
         self.connection.submit(Request::new(call), None)
     }
 
@@ -249,8 +246,9 @@ impl Client {
         self.connection.notify(Input::SetCompression(is_on));
     }
 
-    /// See [`crate::internal::set_inspecting`].
-    pub(crate) fn set_inspecting(&self, is_on: bool) {
+    /// Sets `Environment::inspects` for the calls that follow.
+    #[doc(hidden)]
+    pub fn set_inspecting(&self, is_on: bool) {
         self.connection.notify(Input::SetInspecting(is_on));
     }
 
@@ -517,4 +515,9 @@ mod tests {
         assert!(error.to_string().contains("nonexistent"), "{error}");
         assert!(started.elapsed() < Duration::from_secs(3));
     }
+}
+
+/// Makes this process's clients act for root, whichever user it runs as.
+pub fn act_as_root() {
+    ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);
 }

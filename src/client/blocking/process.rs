@@ -1,7 +1,7 @@
 //! State that the child of a fork(2) must not touch, because it belongs to the parent's session, or
 //! because a thread that does not exist in the child may have locked it.
 
-use dfs_runtime::internal::Process;
+use dfs_runtime::net::fork::Process;
 use once_cell::race::OnceBox;
 
 /// A value that only the process which created it can use or drop. Children leak it.

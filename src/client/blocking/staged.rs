@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};
-use dfs_proto::wire::internal::library::Publish;
+use dfs_proto::wire::library::Publish;
 use dfs_proto::wire::namespace::{Op, OpReply};
 
 use super::Client;

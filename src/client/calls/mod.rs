@@ -32,8 +32,8 @@ mod steps;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
-pub(crate) mod whole_chunks;
-pub(crate) mod write;
+pub mod whole_chunks;
+pub mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,9 +44,9 @@ use dfs_proto::posix::locks::LockMode;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ByteRange, Epoch, FileKind, InodeId, NodeId};
-use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::message::{Request, Response, StatusReport};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SetLock, WriteAt};
+use dfs_proto::wire::patience::Freshness;
 
 use self::compaction::overwritten_slots::Attempt;
 use self::compaction::planner::CompactionPlanner;

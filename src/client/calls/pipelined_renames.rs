@@ -6,8 +6,8 @@
 //! lost, and after a refusal it starts again once the file is clean.
 
 use dfs_proto::status::Status;
-use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::Response;
+use dfs_proto::wire::pipelining::SentCommit;
 
 use super::Calls;
 use super::table::{Resume, Work, reply_of};

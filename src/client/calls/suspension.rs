@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::Suspension;
 use dfs_proto::wire::message::Request;
+use dfs_proto::wire::patience::Suspension;
 
 use super::Calls;
 use crate::cluster::Cluster;

@@ -15,7 +15,7 @@ use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, NodeId};
-use dfs_proto::wire::internal::CompressedPart;
+use dfs_proto::wire::compressed::CompressedPart;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkLocation;
 

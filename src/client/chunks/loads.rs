@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use dfs_proto::internal::Channel;
 use dfs_proto::limits;
+use dfs_proto::peers::channel::Channel;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 

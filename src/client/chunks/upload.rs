@@ -13,16 +13,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::cluster::locality::order_with_local;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{IdMap, order_with_local};
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::peers::Ticket;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, Epoch, NodeId, UploadId};
-use dfs_proto::wire::internal::CompressedUpload;
+use dfs_proto::wire::compressed::CompressedUpload;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::ChunkClaim;
 

@@ -1,5 +1,5 @@
 //! Reports reads of files with outdated access times, and applies the resulting updates to the
-//! caches. See [`dfs_proto::wire::internal::access_times`].
+//! caches. See [`dfs_proto::wire::access_times`].
 //!
 //! Another mount shows a read after `BATCH_DELAY`, a renewal of each of the two sessions, and the
 //! expiry of its kernel's attributes with the lease. Together that is 7.5 s at most.
@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
-use dfs_proto::wire::internal::access_times::{
-    AccessUpdates, MARKED_FILES_MAX, MarkedFiles, is_outdated,
-};
+use dfs_proto::wire::access_times::{AccessUpdates, MARKED_FILES_MAX, MarkedFiles, is_outdated};
 use dfs_proto::wire::namespace::Op;
 
 use super::Cluster;

@@ -1,7 +1,6 @@
 //! Uses the search delegations on directories that other sessions keep changing.
 
 use dfs_proto::types::{Attributes, Delegation};
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
@@ -75,7 +74,7 @@ impl Cluster {
     pub(super) fn drop_search_delegations(&mut self) {
         let delegations = &mut self.cache.delegations;
         for directory in Vec::from_iter(delegations.search.directories()) {
-            delegations.revoke(directory, Delegation(!SEARCH_DELEGATION.0));
+            delegations.revoke(directory, Delegation(!Delegation::SEARCH.0));
         }
     }
 }

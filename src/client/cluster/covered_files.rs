@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::types::{Attributes, Cookie, Delegation, InodeId, Name};
-use dfs_proto::wire::file_page::{FilePage, Row, may_have_row};
+use dfs_proto::wire::file_page::{Row, may_have_row};
 use dfs_proto::wire::message::{Grant, Request, Response};
-use dfs_proto::wire::namespace::{Op, Query, QueryReply};
+use dfs_proto::wire::namespace::{FilePage, Op, Query, QueryReply};
 
 use super::Cluster;
 use super::prefetch::inline_bytes;

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, VecDeque};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
-use dfs_proto::wire::internal::Freshness;
-use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
+use dfs_proto::wire::patience::Freshness;
+use dfs_proto::wire::pipelining::SentCommit;
 
 use crate::config::InjectedBug;
 use crate::delegation_policy::{DelegationPolicy, DirectoryEvent};
@@ -75,7 +75,7 @@ pub(crate) struct Cluster {
     pub(crate) batch_reply_due: bool,
     /// Where and why buffered changes were lost since the last [`crate::Core::take_losses`].
     pub(crate) losses: BTreeMap<LossScope, Status>,
-    /// The same by inode, for [`crate::internal::take_lost_inodes`].
+    /// The same by inode, for [`crate::mount_core::MountCore::take_lost_inodes`].
     pub(crate) lost_inodes: BTreeMap<InodeId, Status>,
 }
 

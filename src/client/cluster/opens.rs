@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
-use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query};
+use dfs_proto::wire::pipelining::SentCommit;
 
 use super::Cluster;
 use crate::ids::CallId;

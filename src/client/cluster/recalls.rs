@@ -11,8 +11,6 @@ use std::collections::BTreeSet;
 
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
-use dfs_proto::wire::internal::DATA_DELEGATION;
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Recall, Response};
 
 use super::Cluster;
@@ -47,7 +45,7 @@ impl Cluster {
                         self.file_pages.void(row.attributes.ino);
                     }
                     let keep = Delegation::NAMES.with(Delegation::WRITE).with(Delegation::FILES);
-                    self.revoke(Some(id), directory, keep.with(SEARCH_DELEGATION));
+                    self.revoke(Some(id), directory, keep.with(Delegation::SEARCH));
                     self.invalidate(Some(id), Invalidation::Name { directory, name });
                 }
             }
@@ -85,11 +83,11 @@ impl Cluster {
         }
         let data = self.surviving_data(ino, keep, returns_write);
         let keep = if keep.contains(Delegation::READ) {
-            keep.with(DATA_DELEGATION)
+            keep.with(Delegation::DATA)
         } else if data == Some(SurvivingData::Delegated) {
             self.cache
                 .delegations
-                .grant(Grant { ino, delegation: DATA_DELEGATION }, Retention::Normal);
+                .grant(Grant { ino, delegation: Delegation::DATA }, Retention::Normal);
             self.revocations.data_requests.entry(ino).or_default().push(id);
             // Otherwise `revoke` reports the open.
             if !self.open_inodes.is_unreported(ino) {
@@ -98,14 +96,14 @@ impl Cluster {
             }
             keep
         } else {
-            keep.without(DATA_DELEGATION)
+            keep.without(Delegation::DATA)
         };
         let lost = self.revoke(Some(id), ino, keep.with(Delegation::WRITE));
         // A writer's cached entries lack its local changes.
         if lost.contains(Delegation::NAMES) && !may_write {
             self.cache.keep_names(ino);
         }
-        if lost.intersects(Delegation::NAMES.with(SEARCH_DELEGATION)) {
+        if lost.intersects(Delegation::NAMES.with(Delegation::SEARCH)) {
             self.cache.delegations.kept_names.on_recalled(self.io.now, ino);
         }
         // Cached data stays valid if the other client only reads and this one had no write
@@ -143,7 +141,7 @@ impl Cluster {
         let stays_delegated = if keep.contains(Delegation::READ) {
             held.contains(Delegation::READ)
         } else {
-            keep.contains(DATA_DELEGATION)
+            keep.contains(Delegation::DATA)
                 && held.intersects(PAGES)
                 && PAGES.contains(held)
                 && self.open_inodes.is_open(ino)
@@ -166,9 +164,9 @@ impl Cluster {
         let RequestPurpose::ReportOpen(ino) = completed.purpose else { return };
         let Some(revocations) = self.revocations.data_requests.remove(&ino) else { return };
         if !matches!(&completed.result, Ok(Response::QueryReply { grants, .. })
-            if completed.is_current && self.cache.is_granted(grants, ino, DATA_DELEGATION))
+            if completed.is_current && self.cache.is_granted(grants, ino, Delegation::DATA))
         {
-            self.cache.delegations.revoke(ino, Delegation(!DATA_DELEGATION.0));
+            self.cache.delegations.revoke(ino, Delegation(!Delegation::DATA.0));
             for id in revocations {
                 self.invalidate(Some(id), Invalidation::Inode { ino });
             }
@@ -178,7 +176,7 @@ impl Cluster {
     /// Whether a delegation keeps the inode from being deleted. The leader recalls all of them
     /// before it removes the last link, but two concurrent unlinks may both spare the data.
     fn is_protected(&self, ino: InodeId) -> bool {
-        !DATA_DELEGATION.contains(self.cache.delegations.held(ino))
+        !Delegation::DATA.contains(self.cache.delegations.held(ino))
     }
 
     /// Removes all delegations on the inode except `keep`, and returns the removed ones. If none

@@ -11,7 +11,7 @@
 //! only after many undisturbed requests there. Each request that it sends instead repays one unit,
 //! so the waste stays in proportion to the demand.
 
-use dfs_proto::internal::delegation_costs::{self, CHANGE, WRITE_RECALL, WRITE_TRANSFER};
+use dfs_proto::delegation_costs::{self, CHANGE, WRITE_RECALL, WRITE_TRANSFER};
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::delegation_costs::{CHANGE, FILE_RECALL, LIGHT_RECALL};
+use dfs_proto::delegation_costs::{CHANGE, FILE_RECALL, LIGHT_RECALL};
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId};
 

@@ -1,5 +1,5 @@
 //! The one rule for when a delegation is worth requesting, on a directory, a file or its locks. It
-//! is in the units of [`dfs_proto::internal::delegation_costs`], so nothing depends on the
+//! is in the units of [`dfs_proto::delegation_costs`], so nothing depends on the
 //! network's speed.
 //!
 //! A delegation is requested once the changes through the leader have cost as much as its *price*.
@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use dfs_proto::internal::delegation_costs::{CHANGE, WRITE_TRANSFER};
+use dfs_proto::delegation_costs::{CHANGE, WRITE_TRANSFER};
 use dfs_proto::time::Time;
 
 /// Changes belong together while their gaps are at most this long.

@@ -198,7 +198,7 @@ struct DriverThread<M: Machine + 'static> {
 
 impl<M: Machine> DriverThread<M> {
     fn run(self) {
-        dfs_runtime::internal::close_sockets_in_children();
+        dfs_runtime::net::fork::close_sockets_in_children();
         let result = match self.index {
             NETWORK_THREAD => self.shared.run_network_thread(),
             index => self.shared.run_worker(index),
@@ -230,7 +230,7 @@ mod tests {
     use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkEvent, ProcessKind};
     use dfs_proto::time::Time;
     use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, Term};
-    use dfs_proto::wire::internal::library::TOO_MANY_SESSIONS;
+    use dfs_proto::wire::library::TOO_MANY_SESSIONS;
     use dfs_proto::wire::message::{Body, Failure, Request, Response};
     use dfs_proto::wire::namespace::{QueryReply, Space};
     use dfs_runtime::clock;
@@ -399,7 +399,12 @@ mod tests {
         for error in [Client::connect(&nodes, options).unwrap_err(), waiting.join().unwrap()] {
             assert!(error.status == Status::Busy && error.context.contains("4096"), "{error}");
         }
-        let client = crate::internal::connect_reserved(&nodes, Default::default()).unwrap();
+        let client = crate::Client::connect_as(
+            &nodes,
+            Default::default(),
+            crate::blocking::Opening::Command,
+        )
+        .unwrap();
         let started = clock::now();
         for _ in 0..100 {
             assert_eq!(client.space().unwrap().capacity, 42);

@@ -1,6 +1,6 @@
 //! Decides when a file's shared locks are worth a lock delegation, by its [`Price`].
 
-use dfs_proto::internal::delegation_costs::{CHANGE, FILE_RECALL, LIGHT_RECALL};
+use dfs_proto::delegation_costs::{CHANGE, FILE_RECALL, LIGHT_RECALL};
 use dfs_proto::time::Time;
 
 use crate::delegation_policy::price::Price;

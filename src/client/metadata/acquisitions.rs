@@ -13,11 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dfs_proto::internal::delegation_costs;
-use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::namespace::{DirectoryEntry, Op, Query};
+use dfs_proto::{delegation_costs, limits};
 
 use crate::ids::CallId;
 use crate::lru::Lru;

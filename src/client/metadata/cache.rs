@@ -21,7 +21,6 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Cookie, Delegation, FileKind, InodeId, Name, Timestamp};
 use dfs_proto::wire::footprint::{AffectedEntry, NameUse};
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Request, Response};
 use dfs_proto::wire::namespace::{
     DirectoryEntry, LockOutcome, NewKind, Op, OpReply, Query, QueryReply, RenameMode, SetAttributes,
@@ -562,7 +561,8 @@ impl MetadataCache {
 
     fn store_attributes(&mut self, attributes: &Attributes, grants: &[Grant]) {
         let ino = attributes.ino;
-        if attributes.kind == FileKind::Directory && self.is_granted(grants, ino, SEARCH_DELEGATION)
+        if attributes.kind == FileKind::Directory
+            && self.is_granted(grants, ino, Delegation::SEARCH)
         {
             self.delegations.search.store_attributes(attributes);
         }

@@ -10,10 +10,10 @@
 //! table gets a `READ` delegation on the file, which the leader has no record of (see
 //! [`crate::cluster`]).
 //!
-//! `DATA_DELEGATION` is what remains of `READ` on an open file when only its attributes or links
+//! `Delegation::DATA` is what remains of `READ` on an open file when only its attributes or links
 //! change. The client caches nothing under it, but the kernel keeps the file's pages.
 //!
-//! `SEARCH_DELEGATION` covers the permissions of a busy directory (see [`super::search`]).
+//! `Delegation::SEARCH` covers the permissions of a busy directory (see [`super::search`]).
 //!
 //! The client and the leader share no clock. The client counts the lease from when it *sent* the
 //! renewal, and the leader counts from when the renewal arrived, so the lease always expires on the
@@ -31,13 +31,13 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::internal::{IdMap, decrement};
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Name, SNAPSHOTS, Term};
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
-use dfs_proto::wire::internal::{DATA_DELEGATION, XattrSet};
+use dfs_proto::wire::inode::XattrSet;
 use dfs_proto::wire::message::Grant;
 
 use super::delegated_directories::DelegatedDirectories;
@@ -55,11 +55,11 @@ const LEASE: Duration = limits::SESSION_LEASE.saturating_sub(limits::SESSION_MAR
 /// Delegations that the leader holds only in memory, and that must be reclaimed after a leader
 /// change.
 pub(crate) const VOLATILE: Delegation =
-    Delegation(PAGES.0 | Delegation::NAMES.0 | Delegation::FILES.0 | SEARCH_DELEGATION.0);
+    Delegation(PAGES.0 | Delegation::NAMES.0 | Delegation::FILES.0 | Delegation::SEARCH.0);
 /// Delegations that the leader recalls before the inode is renamed or loses a name.
-const NAMED: Delegation = Delegation(Delegation::READ.0 | SEARCH_DELEGATION.0);
+const NAMED: Delegation = Delegation(Delegation::READ.0 | Delegation::SEARCH.0);
 /// Delegations under which the kernel may keep a file's pages.
-pub(crate) const PAGES: Delegation = Delegation(Delegation::READ.0 | DATA_DELEGATION.0);
+pub(crate) const PAGES: Delegation = Delegation(Delegation::READ.0 | Delegation::DATA.0);
 /// Delegations that allow caching attributes, layout and data.
 pub(crate) const CONTENT: Delegation = Delegation(Delegation::READ.0 | Delegation::WRITE.0);
 /// Maximum number of idle write delegations returned at a time.
@@ -250,9 +250,9 @@ impl DelegationTable {
             return;
         }
         let mut delegation = Delegation(grant.delegation.0 & VOLATILE.0);
-        if delegation.contains(SEARCH_DELEGATION) {
+        if delegation.contains(Delegation::SEARCH) {
             match self.holds_write(grant.ino) {
-                true => delegation = delegation.without(SEARCH_DELEGATION),
+                true => delegation = delegation.without(Delegation::SEARCH),
                 false => self.search.begin(grant.ino),
             }
         }
@@ -345,8 +345,8 @@ impl DelegationTable {
         self.unused.remove(&ino);
         let held = self.held.use_or_insert(ino, InodeDelegations::default);
         // The leader recalls nothing from the writer, whose local changes would outdate these.
-        if held.delegation.contains(SEARCH_DELEGATION) {
-            held.delegation = held.delegation.without(SEARCH_DELEGATION);
+        if held.delegation.contains(Delegation::SEARCH) {
+            held.delegation = held.delegation.without(Delegation::SEARCH);
             self.search.end(ino);
             self.kept_names.on_revoked(ino);
         }
@@ -427,7 +427,7 @@ impl DelegationTable {
             held.target = None;
             held.only_entry = None;
         }
-        if lost.contains(SEARCH_DELEGATION) {
+        if lost.contains(Delegation::SEARCH) {
             self.search.end(ino);
         }
         if !held.delegation.intersects(NAMED) {
@@ -775,7 +775,8 @@ impl DelegationTable {
     pub(crate) fn check_invariants(&self) {
         self.held.check_invariants();
         self.kept_names.check_invariants(|ino| self.held(ino).intersects(NAMED));
-        let searched = self.held.iter().filter(|(_, it)| it.delegation.contains(SEARCH_DELEGATION));
+        let searched =
+            self.held.iter().filter(|(_, it)| it.delegation.contains(Delegation::SEARCH));
         let searched = BTreeSet::from_iter(searched.map(|(ino, _)| ino));
         assert_eq!(searched, self.search.directories().collect());
         let returning = self.writes.values().filter(|state| state.is_returning);

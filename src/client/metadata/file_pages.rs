@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use dfs_proto::types::{Cookie, InodeId, Name, Timestamp};
-use dfs_proto::wire::file_page::{FilePage, Row};
-use dfs_proto::wire::internal::acl_of_row;
+use dfs_proto::wire::file_page::Row;
+use dfs_proto::wire::namespace::FilePage;
 
 use super::allowance::{Allowance, QUERY_BYTES};
 use super::hashed_entry::hash_of;
@@ -116,7 +116,7 @@ impl FilePages {
             let file = &mut row.attributes;
             file.atime = self.reads.atime(file.ino, FileTimes::of(file));
             let is_valid = self.voided.get(&row.attributes.ino).is_none_or(|last| id > *last);
-            is_valid.then(|| (id, (row, acl_of_row(&page.page, offset).cloned())))
+            is_valid.then(|| (id, (row, page.page.acl_of_row(offset).cloned())))
         })?;
         self.pages.use_mut(&id);
         Some(found)

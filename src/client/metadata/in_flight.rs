@@ -124,7 +124,7 @@ pub(crate) fn unlinked_by(op: &Op, write_set: &WriteSet) -> (Vec<InodeId>, bool)
 }
 
 fn decrement<K: Ord + Clone>(counts: &mut BTreeMap<K, u32>, key: &K) {
-    dfs_proto::internal::decrement(counts, key, 1).expect("`begin` must precede `end`");
+    dfs_proto::sparse_maps::decrement(counts, key, 1).expect("`begin` must precede `end`");
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use dfs_proto::internal::split_receipts;
+use dfs_proto::cluster::locality::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, ByteRange, ChunkHash, InodeId};
 use dfs_proto::wire::message::Response;

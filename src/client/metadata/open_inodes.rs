@@ -11,10 +11,10 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::{Attributes, InodeId};
-use dfs_proto::wire::internal::pipelining::SentCommit;
 use dfs_proto::wire::namespace::{Op, Query};
+use dfs_proto::wire::pipelining::SentCommit;
 
 use crate::ids::CallId;
 use crate::metadata::read_times::FileTimes;

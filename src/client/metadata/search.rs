@@ -1,8 +1,8 @@
-//! What the session caches under its [search delegations](dfs_proto::wire::internal::search): the
+//! What the session caches under its [search delegations](dfs_proto::wire::search): the
 //! permissions of busy directories.
 
 use bytes::Bytes;
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::{Attributes, InodeId};
 
 use super::xattrs::{CachedXattrs, is_cacheable_acl};

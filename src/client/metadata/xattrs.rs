@@ -2,9 +2,9 @@
 //! session has prefetched or set locally. The inode's [`XattrFlags`] say which ACLs exist.
 
 use bytes::Bytes;
-use dfs_proto::internal::{acl_with_mode, record_bytes, replace_presence};
+use dfs_proto::posix::acl::CACHED_ACL_BYTES_MAX;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrFlags};
-use dfs_proto::wire::internal::CACHED_ACL_BYTES_MAX;
+use dfs_proto::posix::xattr_rules::{acl_with_mode, record_bytes, replace_presence};
 
 pub(crate) const ACL_NAMES: [&[u8]; 2] = [ACCESS_ACL, DEFAULT_ACL];
 

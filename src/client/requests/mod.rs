@@ -27,7 +27,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::internal::avoidable_bytes;
 use dfs_proto::limits;
 use dfs_proto::peers::{Peer, Ticket};
 use dfs_proto::status::Status;
@@ -35,12 +34,13 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{
     Address, Attributes, Epoch, InodeId, RequestNumber, SessionId, Term, Timestamp,
 };
-use dfs_proto::wire::internal::Freshness;
-use dfs_proto::wire::internal::access_times::{AccessUpdates, RenewedLease};
-use dfs_proto::wire::internal::pipelining::SentCommit;
-use dfs_proto::wire::internal::relinks::Relinks;
+use dfs_proto::wire::access_times::{AccessUpdates, RenewedLease};
+use dfs_proto::wire::backlog::avoidable_bytes;
 use dfs_proto::wire::message::{Failure, Request, Response};
 use dfs_proto::wire::namespace::{Op, Query};
+use dfs_proto::wire::patience::Freshness;
+use dfs_proto::wire::pipelining::SentCommit;
+use dfs_proto::wire::relinks::Relinks;
 
 use self::inline_budget::InlineBudget;
 use self::journal::Journal;

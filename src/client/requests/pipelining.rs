@@ -1,9 +1,9 @@
-//! Decides when a rename or `rmdir` is [sent right behind](dfs_proto::wire::internal::pipelining)
+//! Decides when a rename or `rmdir` is [sent right behind](dfs_proto::wire::pipelining)
 //! the journal batch or commit that it depends on.
 
-use dfs_proto::internal::SharingBug;
-use dfs_proto::wire::internal::pipelining::{Dependency, Pipelined, SentCommit};
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::pipelining::{Dependency, Pipelined, SentCommit};
 
 use super::journal::Journal;
 use super::{Pending, RequestPurpose, Requests};

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use dfs_proto::limits;
 use dfs_proto::types::{RequestNumber, SessionId, Term, UploadId};
-use dfs_proto::wire::internal::access_times::RenewAfter;
+use dfs_proto::wire::access_times::RenewAfter;
 use dfs_proto::wire::message::Request;
 
 /// The counters of a session. The cluster relies on them being exact.

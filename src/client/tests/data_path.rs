@@ -630,7 +630,8 @@ fn write_fails_if_compaction_stays_out_of_space() {
     assert_eq!(write(&mut world, &[Status::Busy, Status::FreeingSpace]), Ok(()));
     let forever =
         [Status::Busy, Status::FreeingSpace].repeat(crate::requests::RETRIES_MAX as usize);
-    assert_eq!(write(&mut world, &[&forever[..], &[Status::Busy]].concat()), Err(Status::NoSpace));
+    let refusals = [&forever[..], &[Status::Busy], &[Status::NoSpace; 3]].concat();
+    assert_eq!(write(&mut world, &refusals), Err(Status::NoSpace));
 }
 
 #[test]

@@ -20,15 +20,15 @@ use dfs_proto::types::{
 };
 use dfs_proto::wire::access::{self, Access};
 use dfs_proto::wire::batch::{Change, NewName, StoredName};
-use dfs_proto::wire::internal::CompressedUpload;
-use dfs_proto::wire::internal::pipelining::Pipelined;
-use dfs_proto::wire::internal::relinks::Relinks;
+use dfs_proto::wire::compressed::CompressedUpload;
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{
     ChunkClaim, ChunkLocation, DirectoryEntry, Extent, FileLayout, InodeBlock, LayoutVersion,
     LockOutcome, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, WriteAt, WriteIf,
     WritebackCommit,
 };
+use dfs_proto::wire::pipelining::Pipelined;
+use dfs_proto::wire::relinks::Relinks;
 
 use crate::*;
 

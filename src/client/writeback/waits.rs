@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::internal::remove_member;
+use dfs_proto::sparse_maps::remove_member;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::Query;
 

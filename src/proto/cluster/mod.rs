@@ -2,7 +2,7 @@
 
 pub mod capacity;
 pub(crate) mod failure_domain;
-pub(crate) mod locality;
+pub mod locality;
 pub mod map;
 pub mod placement;
 pub mod replicas;

@@ -8,7 +8,7 @@
 //! nothing changes during a whole scan; the report says whether they were.
 
 mod ledger;
-pub(crate) mod paths;
+pub mod paths;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::status::Status;
 use crate::types::{InodeId, Name, ROOT};
 use crate::wire::fsck::{Check, Checked, FoundName};
-use crate::wire::internal::library::is_temporary_name;
+use crate::wire::library::is_temporary_name;
 
 /// Collects all pages of a scan for directory entries.
 pub(super) fn scan_names(

@@ -2,7 +2,7 @@
 
 use crate::cluster::map::STILL_FORMING;
 use crate::types::Address;
-use crate::wire::internal::saves::{SavesReport, TaskProgress};
+use crate::wire::saves::{SavesReport, TaskProgress};
 
 pub(super) fn restoring(saves: &SavesReport, why_degraded: Option<&str>) -> Option<String> {
     let (saver, effect) = (saves.saver.as_ref()?, effect_of_restore(saves)?);

@@ -7,7 +7,7 @@
 //! request. During the backoff after a failed dial, requests fail immediately so that the caller
 //! can try another node.
 
-pub(crate) mod channel;
+pub mod channel;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -227,7 +227,7 @@ impl Peers {
         self.request_on(Channel::Main, now, to, request, payload, timeout)
     }
 
-    pub(crate) fn request_on(
+    pub fn request_on(
         &mut self,
         channel: Channel,
         now: Time,

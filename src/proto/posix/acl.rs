@@ -198,6 +198,9 @@ fn parse_entry(bytes: &[u8; ENTRY_BYTES]) -> Option<Entry> {
     })
 }
 
+/// Clients cache ACLs of up to this size, which is 63 entries.
+pub const CACHED_ACL_BYTES_MAX: usize = 512;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::posix::xattr::XattrName;
 use crate::types::{InodeId, Name, Timestamp};
 
 use super::inode::{ChunkClaim, NewKind, RenameMode, SetAttributes};
@@ -192,4 +193,13 @@ impl Change {
         let Change::StoredName(StoredName { chunk, .. }) = self else { return None };
         Some(chunk)
     }
+}
+
+/// The new state of an extended attribute. It travels beside the `Change::SetAttributes` that sets
+/// the inode's mode and change time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct XattrChange {
+    pub name: XattrName,
+    /// `None` removes the attribute.
+    pub value: Option<Bytes>,
 }

@@ -9,12 +9,12 @@ use crate::limits;
 use crate::posix::xattr::XattrName;
 use crate::status::Status;
 use crate::types::{Address, ByteRange, Delegation, InodeId, Name, Timestamp};
+use crate::wire::access_times::{MARKED_FILES_MAX, RenewAfter};
 use crate::wire::activity::{NodeActivity, Operation};
 use crate::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
+use crate::wire::compressed::CompressedPart;
 use crate::wire::conditional_write::replaced_range;
 use crate::wire::fsck::{Check, Checked, Position};
-use crate::wire::internal::CompressedPart;
-use crate::wire::internal::access_times::{MARKED_FILES_MAX, RenewAfter};
 use crate::wire::message::{
     Body, ClusterState, Failure, Grant, Notice, RaftMessage, Recall, Relay, Request, Response,
     StatusReport,

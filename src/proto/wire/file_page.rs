@@ -9,10 +9,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::codec;
-use super::internal::CACHED_ACL_BYTES_MAX;
-pub use super::internal::FilePage;
-use super::namespace::{ChunkLocation, Extent, FileLayout, LayoutVersion, Source};
+use super::namespace::{ChunkLocation, Extent, FileLayout, FilePage, LayoutVersion, Source};
 use crate::limits;
+use crate::posix::acl::CACHED_ACL_BYTES_MAX;
 use crate::types::{
     Attributes, ChunkHash, Cookie, FileKind, InodeId, Name, NodeId, Replicas, SessionId, Timestamp,
     UploadId, XattrFlags,
@@ -140,6 +139,12 @@ impl PageBuilder {
 }
 
 impl FilePage {
+    /// The access ACL of the row at this offset, if the page has it.
+    pub fn acl_of_row(&self, offset: u16) -> Option<&Bytes> {
+        let mut acls = self.acls.iter();
+        acls.find(|(_, rows)| rows.binary_search(&offset).is_ok()).map(|(acl, _)| acl)
+    }
+
     /// Memory use.
     pub fn bytes(&self) -> usize {
         let acls = self.acls.iter().map(|(acl, rows)| acl.len() + size_of_val(&rows[..]));

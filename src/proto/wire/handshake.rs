@@ -35,6 +35,11 @@ impl SessionToken {
         SessionToken(random)
     }
 
+    /// The inverse of [`Self::new`].
+    pub fn bits(self) -> u128 {
+        self.0
+    }
+
     /// The session ID derived from this token.
     pub fn session(self) -> SessionId {
         let hash = blake3::derive_key("dfs 2026-12-18 id of a session", &self.0.to_le_bytes());

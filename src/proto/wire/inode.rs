@@ -1,8 +1,10 @@
 //! Argument types shared by namespace operations and journal entries: inode kinds, attribute
 //! changes, chunk claims and rename modes.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::types::InodeId;
 use crate::types::{
     Attributes, ChunkHash, FileKind, MODE_BITS, NodeId, SET_GROUP_ID, Timestamp, UploadId,
     without_privileges,
@@ -137,4 +139,13 @@ impl SetAttributes {
         attributes.mtime = mtime.map_or(attributes.mtime, time);
         attributes.ctime = time(self.ctime.unwrap_or(SetTime::Now));
     }
+}
+
+/// All extended attributes that an inode has at this version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct XattrSet {
+    pub ino: InodeId,
+    pub version: u64,
+    /// Names and values.
+    pub values: Vec<(Bytes, Bytes)>,
 }

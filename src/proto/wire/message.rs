@@ -18,19 +18,17 @@ use crate::types::{
     Address, Attributes, ByteRange, ChunkHash, ClusterId, Delegation, Epoch, InodeId, Lane, Name,
     NodeId, RequestNumber, Term, Timestamp, UploadId,
 };
+use crate::wire::access_times::{AccessUpdates, RenewAfter, RenewedLease};
 use crate::wire::activity::{DirectoryActivity, NodeActivity};
+use crate::wire::breakdown::Breakdown;
+use crate::wire::compressed::{CompressedPart, CompressedUpload, SizedReplica};
 use crate::wire::fsck::{Check, Checked};
-use crate::wire::internal::access_times::{AccessUpdates, RenewAfter, RenewedLease};
-use crate::wire::internal::breakdown::Breakdown;
-use crate::wire::internal::patience::AwaitedClient;
-use crate::wire::internal::relinks::Relinks;
-use crate::wire::internal::saves::{Order, SaverReport, SavesReport};
-use crate::wire::internal::sessions::{ClientDescription, SessionReport};
-use crate::wire::internal::{
-    AddressClaim, CompressedPart, CompressedUpload, Freshness, MemoryPressure, SizedReplica,
-    Suspension,
-};
+use crate::wire::membership::{AddressClaim, MemoryPressure};
 use crate::wire::namespace::{Op, OpReply, Query, QueryReply, Space};
+use crate::wire::patience::{AwaitedClient, Freshness, Suspension};
+use crate::wire::relinks::Relinks;
+use crate::wire::saves::{Order, SaverReport, SavesReport};
+use crate::wire::sessions::{ClientDescription, SessionReport};
 
 /// The structured part of a frame.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -847,3 +845,7 @@ pub struct RepairReport {
     /// copied.
     pub seconds_left: Option<u64>,
 }
+
+/// A `Notice::Recall` with this number recalls nothing. It tells a client that a recall for which
+/// its requests wait is making progress.
+pub const PROGRESS_NOTICE: u64 = 0;

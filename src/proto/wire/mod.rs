@@ -1,26 +1,36 @@
 //! The wire protocol: messages, their encoding, and the frames around them.
 
 pub mod access;
+pub mod access_times;
 pub mod activity;
-pub(crate) mod backlog;
+pub mod backlog;
 pub mod batch;
+pub mod breakdown;
 pub mod check;
 pub mod codec;
-pub(crate) mod conditional_write;
+pub mod compressed;
+pub mod conditional_write;
 pub mod extension;
-#[doc(hidden)]
 pub mod file_page;
 pub mod footprint;
 pub mod frame;
 pub mod fsck;
 pub mod handshake;
 pub mod inode;
-#[doc(hidden)]
-pub mod internal;
+pub mod library;
 pub mod listing;
+pub mod membership;
 pub mod message;
+pub mod mount_risks;
 pub mod names;
 pub mod namespace;
-mod pipelining;
+pub mod own_entries;
+pub mod owner_access;
+pub mod patience;
+pub mod pipelining;
 pub mod quota;
+pub mod relinks;
+pub mod saves;
+pub mod sessions;
 pub mod snapshots;
+pub mod store_claims;

@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::batch::Batch;
-use super::internal::breakdown::Breakdown;
-use super::internal::journal::XattrChange;
-use super::internal::library::{Publish, StageFile};
-use super::internal::{FilePage, XattrSet};
+use super::batch::{Batch, XattrChange};
+use super::breakdown::Breakdown;
+use super::inode::XattrSet;
+use super::library::{Publish, StageFile};
+use super::pipelining::Dependency;
 use super::quota::{AdjustCredit, Quota, QuotaPolicy, QuotaUsage, SetQuota};
 use super::snapshots::{Compared, Comparison};
 use crate::posix::locks::{LockKind, LockMode, LockRange};
@@ -21,11 +21,11 @@ use crate::types::{
     Attributes, ByteRange, ChunkHash, Cookie, Delegation, InodeId, Name, NodeId, Term, Timestamp,
     UploadId,
 };
-use crate::wire::internal::mount_risks::MountAtRisk;
-use crate::wire::internal::own_entries::OwnEntries;
-use crate::wire::internal::owner_access::OwnerAccess;
-use crate::wire::internal::pipelining::Pipelined;
-use crate::wire::internal::store_claims::StoreClaim;
+use crate::wire::mount_risks::MountAtRisk;
+use crate::wire::own_entries::OwnEntries;
+use crate::wire::owner_access::OwnerAccess;
+use crate::wire::pipelining::Pipelined;
+use crate::wire::store_claims::StoreClaim;
 
 pub use super::inode::{ChunkClaim, NewKind, RenameMode, SetAttributes, SetTime};
 
@@ -885,4 +885,58 @@ pub enum QueryReply {
     MountsAtRisk(Vec<MountAtRisk>),
     /// A page for each of the first few directories, or `None` for one that is gone.
     OwnEntries(Vec<Option<OwnEntries>>),
+}
+
+impl Pipelined {
+    pub fn is_possible(op: &Op) -> bool {
+        matches!(op, Op::Rename { .. } | Op::Rmdir { .. })
+    }
+
+    /// Adds the dependency to an operation for which that [is possible](Self::is_possible).
+    pub fn wrap(op: Op, dependency: Dependency) -> Op {
+        let (parent, name, target) = match op {
+            Op::Rmdir { parent, name } => (parent, name, None),
+            Op::Rename { from_parent, from_name, to_parent, to_name, mode } => {
+                (from_parent, from_name, Some((to_parent, to_name, mode)))
+            }
+            _ => unreachable!("only renames and removals of directories are pipelined"),
+        };
+        Op::Pipelined(Pipelined { dependency, parent, name, target })
+    }
+
+    /// Undoes [`Self::wrap`]. Leaves other operations alone.
+    pub fn unwrap(op: &mut Op) -> Option<Dependency> {
+        let Op::Pipelined(pipelined) = op else { return None };
+        let dependency = pipelined.dependency;
+        *op = pipelined.op();
+        Some(dependency)
+    }
+
+    /// The operation without its dependency.
+    pub fn op(&self) -> Op {
+        let Pipelined { parent, name, target, .. } = self.clone();
+        match target {
+            None => Op::Rmdir { parent, name },
+            Some((to_parent, to_name, mode)) => {
+                Op::Rename { from_parent: parent, from_name: name, to_parent, to_name, mode }
+            }
+        }
+    }
+}
+
+/// The files among some consecutive entries of a directory; see [`super::file_page`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilePage {
+    /// The cookie of the last entry.
+    pub last: Cookie,
+    /// Whether that is the directory's last entry.
+    pub end: bool,
+    /// The number of entries, including those without a row.
+    pub entries: u32,
+    pub(super) base: [u64; 18],
+    /// The replica holders, to which rows refer by index.
+    pub(super) nodes: Vec<NodeId>,
+    pub(super) rows: Bytes,
+    /// Each distinct access ACL, with the ascending offsets of the rows that have it.
+    pub(super) acls: Vec<(Bytes, Vec<u16>)>,
 }

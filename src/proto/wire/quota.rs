@@ -113,3 +113,7 @@ pub struct Quota {
     /// The current usage.
     pub counted: QuotaUsage,
 }
+
+/// As the `required_owner` of a snapshot, stands for a root user who is subject to quotas, as in a
+/// container. It is no valid user ID.
+pub const CONFINED_ROOT: u32 = u32::MAX;

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dfs_proto::internal::mount_commands;
+use dfs_proto::mount_commands;
 use dfs_proto::types::{Address, ClusterId};
 use nix::errno::Errno;
 use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};

@@ -3,7 +3,7 @@
 
 mod exposition;
 pub mod server;
-pub(crate) mod status;
+pub mod status;
 
 use std::borrow::Cow;
 use std::sync::LazyLock;

@@ -16,13 +16,13 @@
 //!   clients' send queues together exceed 256 MiB.
 //! - At the connection limit, the longest-idle connections are closed.
 
-pub(crate) mod connect;
+pub mod connect;
 mod connection;
 mod counters;
 mod encryption;
-pub(crate) mod fork;
-pub(crate) mod inherited;
-pub(crate) mod liveness;
+pub mod fork;
+pub mod inherited;
+pub mod liveness;
 pub mod name_service;
 mod parked;
 pub(crate) mod peer_user;
@@ -30,13 +30,13 @@ pub mod private_socket;
 mod rate_limit;
 mod receive;
 mod refusal_log;
-pub(crate) mod resolver;
+pub mod resolver;
 mod secret_watch;
 mod send;
 mod socket_diag;
 pub(crate) mod stream;
 mod transfer;
-pub(crate) mod unreachable;
+pub mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;

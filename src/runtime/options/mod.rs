@@ -4,15 +4,15 @@
 //! Parse errors show the expected syntax.
 
 #[cfg(feature = "programs")]
-pub(crate) mod log_file;
+pub mod log_file;
 #[cfg(feature = "programs")]
-pub(crate) mod log_level;
-pub(crate) mod logging;
-pub(crate) mod memory;
+pub mod log_level;
+pub mod logging;
+pub mod memory;
 #[cfg(feature = "programs")]
 mod syslog;
 #[cfg(feature = "programs")]
-pub(crate) mod unused;
+pub mod unused;
 
 use std::io;
 use std::str::FromStr;

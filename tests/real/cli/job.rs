@@ -317,7 +317,7 @@ fn run_ranks_its_command_just_above_its_node_and_mount() {
     let score = |prefix: &str| -> i64 {
         hosts.ok(0, &format!("{prefix} cat /proc/self/oom_score_adj")).trim().parse().unwrap()
     };
-    let (own, total) = (score(""), dfs_runtime::internal::machine_memory().unwrap() as i64);
+    let (own, total) = (score(""), dfs_runtime::options::memory::machine_memory().unwrap() as i64);
     let above = |mebibytes: i64| (own + (mebibytes << 20) * 1000 / total).min(1000);
 
     for (options, largest) in [

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dfs::FileSystem;
-use dfs::client::internal::{Settings, connect, errno, remove_all};
+use dfs_client::blocking::bindings::{Settings, connect, errno, remove_all};
 use dfs_proto::random::Random;
 use dfs_proto::wire::namespace::Source;
 use dfs_test_support::http::{get, http_address};
@@ -173,14 +173,14 @@ fn batches_give_each_item_its_own_result() -> io::Result<()> {
 
 #[test]
 fn a_file_that_is_not_open_is_not_read_after_its_unlink() -> io::Result<()> {
-    use dfs::client::internal::{DataCall, submit_data};
+    use dfs_client::calls::whole_chunks::DataCall;
     let cluster = Cluster::start(1);
     let fs = file_system(&cluster);
     fs.write("/file", "old")?;
     let old = fs.open("/file")?;
     fs.write("/file", "new")?;
     let (ino, range) = (old.metadata()?.ino, dfs::types::ByteRange { offset: 0, length: 3 });
-    let read = submit_data(fs.client(), DataCall::ReadLinked { ino, range })?.wait();
+    let read = fs.client().submit_data(DataCall::ReadLinked { ino, range })?.wait();
     assert_eq!(io::Error::from(read.unwrap_err()).kind(), ErrorKind::StaleNetworkFileHandle);
     Ok(())
 }

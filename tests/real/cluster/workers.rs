@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use dfs::client::Options;
-use dfs::client::internal::{Settings, connect, errno, interruptible};
 use dfs::{Client, FileSystem, OpenOptions};
+use dfs_client::blocking::bindings::{Settings, connect, errno};
+use dfs_client::blocking::interruption::interruptible;
 use dfs_test_support::{Cluster, SetOnDrop, random_bytes, resident_bytes, wait_until};
 use nix::sys::signal::{Signal, kill, raise};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};

@@ -46,7 +46,7 @@ impl WatchedMount {
     /// The tests themselves may be confined.
     fn await_polls_if_allowed(&self) {
         let cpus = std::thread::available_parallelism().unwrap().get();
-        if cpus > 1 && !dfs_runtime::internal::has_cpu_quota() {
+        if cpus > 1 && !dfs_runtime::cgroup::has_cpu_quota() {
             wait_until(TIMEOUT, "a poll", || self.polls_for_calls());
         }
     }

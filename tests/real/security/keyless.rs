@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::Path;
 
-use dfs_proto::internal::mount_commands;
+use dfs_proto::mount_commands;
 use dfs_proto::random::Random;
 use dfs_test_support::posix::{ACCESS_ACL, User, acl, as_user, errno, set_xattr, xattr};
 use dfs_test_support::{Mount, names, require, seed_count, seeds};

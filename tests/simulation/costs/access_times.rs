@@ -1,6 +1,6 @@
 //! Access times: what they cost, and that all caches show them despite races and faults.
 
-use dfs_client::internal::Environment;
+use dfs_client::environment::Environment;
 use dfs_proto::types::Timestamp;
 use dfs_proto::wire::namespace::SetTime;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_client::internal::Placement;
+use dfs_client::environment::Placement;
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
 
 use super::*;
@@ -117,7 +117,7 @@ fn nodes_on_the_writers_machine_fill_evenly() {
     let hosts = (0..3).map(|node| format!("node{node}")).collect();
     let client = cluster.client();
     let process = cluster.run.world.processes.get_mut(&client).unwrap();
-    process.set_environment(dfs_client::internal::Environment { hosts, ..Default::default() });
+    process.set_environment(dfs_client::environment::Environment { hosts, ..Default::default() });
     // The client finds its nodes in the next map.
     cluster.add_node();
     cluster.run.run_for(3 * SECOND);

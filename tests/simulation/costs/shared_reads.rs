@@ -1,6 +1,6 @@
 //! What it costs when many clients read the same data, and where they read it from.
 
-use dfs_client::internal::{Environment, set_environment};
+use dfs_client::environment::Environment;
 
 use super::*;
 
@@ -9,7 +9,7 @@ impl Cluster {
         self.clients += 1;
         let client = self.run.start_client(self.clients);
         match &mut self.run.world.processes.get_mut(&client).unwrap().program {
-            Program::Client(core) => set_environment(core, environment),
+            Program::Client(core) => core.set_environment(environment),
             _ => panic!("not a plain client"),
         }
         self.run.run_for(SECOND);

@@ -40,12 +40,12 @@ use std::task::{Context as Poller, Poll, Waker};
 
 use dfs_client::{Call, Config, Reply};
 use dfs_mount::fs::kernel_cache::SizeExtension;
+use dfs_mount::fs::kernel_cache::notifications::{KernelTask, Visited};
 use dfs_mount::fs::requests::{
     CachePolicy, Context, KernelInvalidation, Reply as FuseReply, Request, WriteKind,
 };
 use dfs_mount::fs::translate::Options;
 use dfs_mount::fs::{Fs, FsOutput};
-use dfs_mount::internal::{self, KernelTask, Visited};
 use dfs_proto::link::LinkEvent;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -178,11 +178,11 @@ impl Mount {
         // Small files must outgrow the twins, with caches that are not absurdly small.
         let twin_budget = config.cache_bytes / 8;
         let mut fs = Fs::new(config, options, now, seed);
-        internal::set_twin_budget(&mut fs, twin_budget);
+        fs.set_twin_budget(twin_budget);
 
         let linux = Linux::ALL[seed as usize % Linux::ALL.len()];
         let kernel = Kernel(Rc::new(RefCell::new(State::new(now, linux, !seed))));
-        internal::set_threads(&mut fs, kernel.state(|state| state.proc.clone()));
+        fs.set_threads(kernel.state(|state| state.proc.clone()));
         Mount {
             fs,
             kernel,
@@ -223,33 +223,36 @@ impl Mount {
     }
 
     /// Sets what /proc says about the applications.
-    pub fn identify_callers(&mut self, caller: fn(&Context) -> Option<internal::Caller>) {
-        internal::identify_callers(&mut self.fs, caller);
+    pub fn identify_callers(
+        &mut self,
+        caller: fn(&Context) -> Option<dfs_mount::fs::translate::subtrees::Caller>,
+    ) {
+        self.fs.identify_callers(caller);
     }
 
     /// Applies the `nocache` option. Must precede the first call.
     pub fn disable_caches(&mut self) {
-        internal::disable_kernel_caches(&mut self.fs);
+        self.fs.disable_kernel_caches();
     }
 
     /// Injects a bug into the daemon.
     pub fn evict_twins_early(&mut self) {
-        internal::evict_twins_early(&mut self.fs);
+        self.fs.evict_twins_early();
     }
 
     /// FUSE_INIT: tells the daemon what the kernel supports.
     fn initialize(&mut self) {
-        internal::configure(&mut self.fs, self.kernel.linux().profile());
-        let is_allowed = internal::allows_parallel_writes(&self.fs);
+        self.fs.configure(self.kernel.linux().profile());
+        let is_allowed = self.fs.allows_parallel_writes();
         self.kernel.state(|state| state.has_parallel_writes = is_allowed);
     }
 
-    pub fn client(&self) -> &dfs_client::internal::MountCore {
-        internal::client(&self.fs)
+    pub fn client(&self) -> &dfs_client::mount_core::MountCore {
+        self.fs.client()
     }
 
     pub fn files_with_covered_stores(&self) -> Vec<InodeId> {
-        internal::files_with_covered_stores(&self.fs)
+        self.fs.files_with_covered_stores()
     }
 
     /// The safeguards that have intervened.
@@ -275,8 +278,8 @@ impl Mount {
         }));
     }
 
-    pub fn set_environment(&mut self, environment: dfs_client::internal::Environment) {
-        dfs_mount::internal::set_environment(&mut self.fs, environment);
+    pub fn set_environment(&mut self, environment: dfs_client::environment::Environment) {
+        self.fs.set_environment(environment);
     }
 
     pub fn start_workers(&mut self, options: WorkerOptions, seed: u64) {
@@ -341,7 +344,7 @@ impl Mount {
     pub fn on_deadline(&mut self, now: Time) {
         if !self.stopped && self.fs.next_deadline() <= now {
             let (kernel, notifiers) = (&self.kernel, &self.notifiers);
-            internal::observe_notifiers(&mut self.fs, now, |id| {
+            self.fs.observe_notifiers(now, |id| {
                 notifiers.get(&id).is_some_and(|task| !kernel.is_preempted(*task as u32))
             });
             self.fs.on_deadline(now);
@@ -349,7 +352,7 @@ impl Mount {
         if let Some(delay) = self.kill_after.filter(|_| !self.stopped) {
             for (token, at) in self.kills.iter_mut().filter(|(_, at)| **at <= now) {
                 *at = now + delay;
-                internal::abandon(&mut self.fs, now, *token);
+                self.fs.abandon(now, *token);
             }
         }
         self.run(now);
@@ -435,7 +438,7 @@ impl Mount {
                     self.deliver(now, move |fs, now| fs.on_invalidated(now, id))
                 }
                 Outcome::Visited { id, ino, visited } => self.deliver(now, move |fs, now| {
-                    visited.into_iter().for_each(|it| internal::on_visited(fs, now, id, ino, it));
+                    visited.into_iter().for_each(|it| fs.on_visited(now, id, ino, it));
                     fs.on_invalidated(now, id)
                 }),
                 Outcome::UnknownInode { id } => {
@@ -447,7 +450,7 @@ impl Mount {
 
     fn note_stores(&mut self) {
         for page in self.kernel.state(|state| std::mem::take(&mut state.stores)) {
-            if !internal::has_twin(&self.fs, page.ino, page.index * PAGE) {
+            if !self.fs.has_twin(page.ino, page.index * PAGE) {
                 self.kernel.trace(format_args!("page {} of {} has no twin", page.index, page.ino));
                 self.stores_without_twins.insert((page.ino, page.session));
             }
@@ -516,7 +519,7 @@ impl Mount {
             self.kernel.trace(format_args!("extension {id} of {ino} to {size}"));
             self.notify(id, async move |kernel| kernel.extend_size(ino, size).await);
         }
-        while let Some((id, task)) = internal::poll_task(&mut self.fs) {
+        while let Some((id, task)) = self.fs.poll_task() {
             moved = true;
             self.kernel.trace(format_args!("task {id}: {task:?}"));
             self.start_task(id, task);
@@ -597,7 +600,7 @@ impl Mount {
 
     fn send_reply(&mut self, token: u64, reply: FuseReply, policy: CachePolicy) {
         self.kills.remove(&token);
-        for ino in internal::take_outdated(&mut self.fs, token) {
+        for ino in self.fs.take_outdated(token) {
             self.kernel.state(|state| state.invalidate_attributes(ino));
             self.kernel.state(|state| state.acls.remove(&ino));
         }

@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
+use dfs_mount::fs::kernel_cache::Permissions;
+use dfs_mount::fs::kernel_cache::notifications::{Visit, Visited};
 use dfs_mount::fs::requests::{KernelInvalidation, Request};
-use dfs_mount::internal::{Permissions, Visit, Visited};
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, Name, ROOT};
 

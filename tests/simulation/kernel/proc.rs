@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use dfs_mount::internal::{Activity, Threads};
+use dfs_mount::fs::threads::{Activity, Threads};
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 

@@ -1,6 +1,6 @@
 //! The generations of Linux that the model distinguishes, and how they differ.
 
-use dfs_mount::internal::KernelProfile;
+use dfs_mount::fs::profile::KernelProfile;
 
 /// A kernel generation. The order is that of the releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

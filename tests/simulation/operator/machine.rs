@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use dfs_node::internal::{Extras, SaveOptions};
+use dfs_node::node::Linger;
 use dfs_node::node::{Node, NodeConfig, Start};
 use dfs_proto::level::Level;
 use dfs_proto::types::Address;
@@ -141,10 +141,8 @@ impl Machine {
             if is_due {
                 let Settings { count, linger, .. } = self.running;
                 let every = self.save_every.filter(|_| index == 0);
-                let saves =
-                    every.map(|every| SaveOptions { directory: "/saves".into(), every, keep: 6 });
-                let extras = Extras { count: count as u16, linger, saves, ..Extras::default() };
-                world.start_rejoining_node(hosts(self.number).start + index, config, &extras);
+                let linger = Linger { time: linger, group_size: count as _ };
+                world.start_rejoining_node(hosts(self.number).start + index, config, linger, every);
             } else {
                 self.pending.push(Pending { index, at, config });
             }

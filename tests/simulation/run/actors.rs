@@ -86,8 +86,7 @@ impl Run {
             let session = self.clients[index].and_then(|pid| self.world.session_of(pid));
             let Some(session) = session else { continue };
             let is_cut_off = self.world.nodes().any(|(_, node)| {
-                node.namespace().has_ended(session)
-                    || dfs_node::internal::is_suspended(node.namespace(), session)
+                node.namespace().has_ended(session) || node.namespace().is_suspended(session)
             });
             if !is_cut_off {
                 // A resumed session may be suspended again.

@@ -3,10 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_node::internal::{
-    compression_saving, exceeds_charge, excludes_others, is_suspended, may_buffer,
-    proposed_revocations,
-};
 use dfs_node::namespace::Namespace;
 use dfs_node::node::Node;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
@@ -74,7 +70,7 @@ impl Checks {
                 let session = mount.session();
                 let is_in_journal = mount.client().unflushed_inodes().contains(&ino);
                 assert!(
-                    may_buffer(namespace, session, ino)
+                    namespace.may_buffer(session, ino)
                         || is_fenced(namespace, session)
                         || is_in_journal,
                     "the leader does not know that {session} holds stores into {ino}"
@@ -138,7 +134,7 @@ impl Checks {
 
     /// A silent session loses nothing unless another client's request is blocked on it.
     fn check_revocations(&mut self, pid: Pid, node: &Node, world: &World) {
-        let proposed = Vec::from_iter(proposed_revocations(node));
+        let proposed = Vec::from_iter(node.proposed_revocations());
         let earlier = self.revocations.entry(pid).or_default();
         for &(session, ino) in proposed.iter().filter(|it| !earlier.contains(it)) {
             let waiting = world.open_requests.waiting_for(world.now, pid, node.namespace(), ino);
@@ -401,7 +397,7 @@ pub fn corrupt_replica(world: &World) -> Option<String> {
 /// nodes are barely larger than a chunk.
 fn fits_nowhere(record: &ChunkLocation, live: &[NodeId], nodes: &BTreeMap<NodeId, &Node>) -> bool {
     let leader = nodes.values().find(|node| node.leader_term().is_some());
-    let saving = leader.map_or(0, |leader| compression_saving(leader.namespace(), &record.hash));
+    let saving = leader.map_or(0, |leader| leader.namespace().saving_of(&record.hash));
     let fits = |id: &NodeId, node: &Node| {
         let usage = node.chunks().usage();
         let taken = usage.charged + node.namespace().usage().namespace_bytes;
@@ -458,7 +454,11 @@ fn why_chunks_not_converged(leader: &Node, nodes: &[&Node], expected: &Expected)
             ));
         }
         let is_oversized = |holder: &&NodeId| {
-            exceeds_charge(by_id[*holder].chunks(), leader.namespace(), &record.hash)
+            by_id[*holder].chunks().stored(&record.hash).is_some_and(|stored| {
+                let saving =
+                    dfs_proto::compression::saving(stored.bytes.len() as u64, stored.length.into());
+                saving < leader.namespace().saving_of(&record.hash)
+            })
         };
         if let Some(holder) = live.iter().find(is_oversized) {
             return Some(format!(
@@ -503,5 +503,10 @@ fn why_chunks_not_converged(leader: &Node, nodes: &[&Node], expected: &Expected)
 
 /// Whether the cluster accepts none of the session's writes.
 fn is_fenced(namespace: &Namespace, session: SessionId) -> bool {
-    namespace.session(session).is_none() || is_suspended(namespace, session)
+    namespace.session(session).is_none() || namespace.is_suspended(session)
+}
+
+/// Whether the session has the file's write delegation, or an exclusive store claim.
+pub fn excludes_others(namespace: &Namespace, session: SessionId, ino: InodeId) -> bool {
+    [namespace.writer(ino), namespace.exclusive_claimant(ino)].contains(&Some(session))
 }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use dfs_proto::wire::internal::patience::REVOKE_AFTER;
+use dfs_proto::wire::patience::REVOKE_AFTER;
 
 use super::checks::can_lose_any_node;
 use super::*;

@@ -14,8 +14,8 @@ use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, NodeId, ROOT, SessionId};
 use dfs_proto::wire::fsck::{Check, Checked};
-use dfs_proto::wire::internal::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::namespace::{NewKind, OpReply, WriteAt};
+use dfs_proto::wire::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::{fsck, limits};
 
 use crate::calls::create;
@@ -165,7 +165,7 @@ impl Run {
                 world.durable_clients.insert(plan.client_host(1));
             }
             world.placement =
-                plan.seed.is_multiple_of(5).then_some(dfs_client::internal::Placement::Local);
+                plan.seed.is_multiple_of(5).then_some(dfs_client::environment::Placement::Local);
         }
         if !plan.faults.is_empty() && plan.seed % 8 >= 4 {
             world.use_short_times();
@@ -276,7 +276,7 @@ impl Run {
                 Program::Mount(mount) => mount.client(),
                 _ => continue,
             };
-            for (cache, count) in dfs_client::internal::evictions(client) {
+            for (cache, count) in client.evictions() {
                 if count > 0 {
                     self.coverage.count("clients with evictions", cache);
                 }

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use dfs_client::{Call, Reply};
-use dfs_mount::internal::Caller;
-use dfs_proto::internal::mount_commands::{FORK, REMOVE, SNAPDIR, SNAPSHOT, TOTALS};
+use dfs_mount::fs::translate::subtrees::Caller;
+use dfs_proto::mount_commands::{FORK, REMOVE, SNAPDIR, SNAPSHOT, TOTALS};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, QueryReply, RenameMode};

@@ -2,13 +2,13 @@
 //! Staged data lasts as long as its session.
 
 use bytes::Bytes;
-use dfs_client::internal::{Environment, SessionKind};
+use dfs_client::environment::{Environment, SessionKind};
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::internal::library::{Publish, StageFile};
+use dfs_proto::wire::library::{Publish, StageFile};
 use dfs_proto::wire::namespace::{NewKind, Op};
 
 use crate::calls::{create, create_file, name, read, unlink, write};

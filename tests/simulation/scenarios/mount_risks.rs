@@ -4,13 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::internal::{DataCall, Environment};
+use dfs_client::calls::whole_chunks::DataCall;
+use dfs_client::environment::Environment;
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, ROOT};
-use dfs_proto::wire::internal::sessions::ClientDescription;
 use dfs_proto::wire::namespace::{NewKind, Query, QueryReply, WriteAt};
+use dfs_proto::wire::sessions::ClientDescription;
 use libc::{O_RDONLY, O_RDWR, O_WRONLY};
 
 use super::page_cache::jobs::{create_with, open, run_job};

@@ -10,10 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_client::{Call, Reply};
-use dfs_node::internal::may_buffer;
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrName};
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes};
@@ -402,7 +401,7 @@ fn cut_off_in_jobs(scene: &mut Scene) -> (InodeId, Pid) {
     run.call_ok(worker, Call::Query(Query::Lookup { parent: ROOT, name: name("jobs") }));
     let session = run.world.session_of(worker).expect("a session");
     for number in 0.. {
-        let is_held = may_buffer(run.namespace(), session, jobs);
+        let is_held = run.namespace().may_buffer(session, jobs);
         run.create(worker, jobs, &format!("result{number}"), NewKind::File);
         if is_held {
             break;
@@ -432,7 +431,7 @@ pub fn walk_past_a_silent_holder(seed: u64, bug: Option<SharingBug>) {
         });
         run.run_for(random.below(30 * SECOND));
     }
-    assert!(may_buffer(run.namespace(), session, jobs), "the worker has lost its directory");
+    assert!(run.namespace().may_buffer(session, jobs), "the worker has lost its directory");
 
     set_reachable(run, true);
     run.call_ok(worker, Call::Flush);
@@ -466,7 +465,7 @@ fn killed_program_costs_a_silent_holder_nothing() {
         }
 
         run.run_for(100 * SECOND);
-        assert!(may_buffer(run.namespace(), session, jobs), "the worker has lost its directory");
+        assert!(run.namespace().may_buffer(session, jobs), "the worker has lost its directory");
     });
 }
 

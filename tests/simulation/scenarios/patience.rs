@@ -5,14 +5,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::internal::DataCall;
+use dfs_client::calls::whole_chunks::DataCall;
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, InodeId, ROOT, SessionId};
-use dfs_proto::wire::internal::patience::AwaitedClient;
 use dfs_proto::wire::namespace::{AllocateMode, LockWait, NewKind, Op, Query, QueryReply, SetLock};
+use dfs_proto::wire::patience::AwaitedClient;
 
 use super::revocation::plan_with_pauses;
 use crate::calls::{create, create_delegated, create_file, name, read, unlink, write};

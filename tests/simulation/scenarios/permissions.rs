@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::Call;
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::{InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, SetTime, WriteAt};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};

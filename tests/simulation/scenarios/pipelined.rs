@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, Cookie, FileKind, InodeId, Name, ROOT, Timestamp};
 use dfs_proto::wire::namespace::{
@@ -395,7 +395,7 @@ impl Scene {
         let run = &self.cluster.run;
         for (client, mount) in self.mounts.iter().enumerate() {
             let session = run.world.session_of(*mount).expect("a mount has a session");
-            if dfs_node::internal::may_buffer(run.namespace(), session, self.directory) {
+            if run.namespace().may_buffer(session, self.directory) {
                 self.delegated_at[client] = run.world.now;
             }
         }

@@ -10,8 +10,8 @@ use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ROOT};
-use dfs_proto::wire::internal::patience::REVOKE_AFTER;
 use dfs_proto::wire::namespace::{NewKind, Op, Query, SetAttributes};
+use dfs_proto::wire::patience::REVOKE_AFTER;
 
 use crate::calls::{create, create_delegated, name, write};
 use crate::plan::Plan;

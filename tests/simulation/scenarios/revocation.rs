@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::Call;
-use dfs_client::internal::Environment;
+use dfs_client::environment::Environment;
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;

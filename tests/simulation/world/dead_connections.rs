@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
-use dfs_runtime::internal::{TcpState, Verdict};
+use dfs_runtime::net::liveness::{TcpState, Verdict};
 
 use super::network::{Arrival, ConnectionId, EndState, Host, Pid};
 use super::{Event, MILLISECOND, SECOND, World};

@@ -12,23 +12,22 @@ pub mod workers;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 
-use dfs_client::internal::{Environment, Placement};
+use dfs_client::environment::{Environment, Placement};
 use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
 use dfs_mount::fs::translate::Options;
-use dfs_node::internal::Extras;
-use dfs_node::node::{Node, NodeConfig};
-use dfs_proto::internal::SharingBug;
+use dfs_node::node::{Linger, Node, NodeConfig};
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, NO_LISTENER, SessionToken};
 use dfs_proto::random::Random;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Timestamp};
 use dfs_proto::wire::frame::HEADER_BYTES;
-use dfs_proto::wire::internal::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::message::{Body, Notice, Request, Response};
 use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::patience::MOUNT_OP_TIMEOUT;
 use dfs_proto::wire::{codec, handshake};
 
 use super::kernel::Mount;
@@ -305,10 +304,19 @@ impl World {
     }
 
     /// Starts a node as `dfs-node` does on a network address, where an old cluster may be running.
-    pub fn start_rejoining_node(&mut self, host: Host, config: NodeConfig, extras: &Extras) -> Pid {
+    pub fn start_rejoining_node(
+        &mut self,
+        host: Host,
+        config: NodeConfig,
+        linger: Linger,
+        save_every: Option<Duration>,
+    ) -> Pid {
         let create = |config, now, wall, seed| {
             let mut node = Node::new_or_rejoining(config, now, wall, seed);
-            extras.configure(&mut node);
+            node.set_linger(linger);
+            if let Some(every) = save_every {
+                node.enable_saves("/saves".into(), every);
+            }
             node
         };
         self.start_node_with(create, host, config.address.clone(), config)
@@ -327,7 +335,7 @@ impl World {
         self.hosts.insert(address, host);
         let mut node = create(config, clock.local(self.now), clock.wall(self.now), seed);
         if let Some(bug) = self.sharing_bug {
-            dfs_node::internal::inject_bug(&mut node, bug);
+            node.inject_sharing_bug(bug);
         }
         self.start(Process::new(pid, host, clock, Program::Node(Box::new(node))))
     }
@@ -389,7 +397,7 @@ impl World {
             hosts,
             placement,
             compresses,
-            timeouts: caches.then(|| dfs_client::internal::Timeouts::of_mount(self.op_timeout)),
+            timeouts: caches.then(|| dfs_client::timeouts::Timeouts::of_mount(self.op_timeout)),
             is_durable: self.durable_clients.contains(&host),
             revoke_after,
             injected_bug: self.sharing_bug,
@@ -603,10 +611,15 @@ impl World {
         self.run_process(client, |process, now| process.submit(now, token, call));
     }
 
-    pub fn submit_data(&mut self, client: Pid, token: u64, call: dfs_client::internal::DataCall) {
+    pub fn submit_data(
+        &mut self,
+        client: Pid,
+        token: u64,
+        call: dfs_client::calls::whole_chunks::DataCall,
+    ) {
         self.run_process(client, |process, now| {
             let Program::Client(core) = &mut process.program else { panic!("not a plain client") };
-            dfs_client::internal::submit_data_to(core, process.clock.local(now), token, call);
+            core.submit_data(process.clock.local(now), token, call);
         });
     }
 

@@ -9,7 +9,7 @@ use dfs_proto::link::{Frame, Hello, Lane, LinkId};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::NodeId;
-use dfs_runtime::internal::Liveness;
+use dfs_runtime::net::liveness::Liveness;
 
 use super::dead_connections::DeadPath;
 use super::links::Links;

@@ -1,6 +1,6 @@
 //! A simulated process: a node, a client, or a mount with its kernel model. Each has its own clock.
 
-use dfs_client::internal::{Environment, set_environment};
+use dfs_client::environment::Environment;
 use dfs_client::{Call, Config, Core, Event, Output, Reply};
 use dfs_mount::fs::translate::Options;
 use dfs_node::node::{Node, NodeOutput};
@@ -153,7 +153,7 @@ impl Process {
 
     pub fn set_environment(&mut self, environment: Environment) {
         match &mut self.program {
-            Program::Client(core) => set_environment(core, environment),
+            Program::Client(core) => core.set_environment(environment),
             Program::Mount(mount) => mount.set_environment(environment),
             Program::Node(_) | Program::RawClient => panic!("not a client"),
         }

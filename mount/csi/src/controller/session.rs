@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dfs::Client;
-use dfs::client::internal::connect_reserved_in_background;
 use dfs::client::{Error, Options};
 use dfs::secret::SecretFile;
 use dfs::status::Status;
 use dfs::types::Address;
+use dfs_client::blocking::Opening;
 
 pub struct Session {
     nodes: Vec<Address>,
@@ -27,7 +27,7 @@ impl Session {
         let client = match &mut *current() {
             Some(client) if !client.is_over() => client.clone(),
             slot => {
-                let client = connect_reserved_in_background(&self.nodes, self.options.clone())?;
+                let client = Client::start(&self.nodes, self.options.clone(), Opening::Command)?;
                 slot.insert(Arc::new(client)).clone()
             }
         };

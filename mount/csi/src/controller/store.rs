@@ -9,9 +9,10 @@
 //! snapshot in `.snap` would be deleted with its volume, and skipped by `dfs save`.
 
 use dfs::Client;
-use dfs::client::{Error, QuotaLimits, XattrFlags};
+use dfs::client::{Error, QuotaLimits};
 use dfs::status::Status as Cause;
 use dfs::types::Timestamp;
+use dfs_proto::posix::xattr::XattrFlags;
 use dfs_runtime::{clock, entropy};
 use serde::{Deserialize, Serialize};
 use tonic::Status;

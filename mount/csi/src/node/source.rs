@@ -7,9 +7,9 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
-use dfs_runtime::internal::as_umount;
 use dfs_runtime::mountinfo::{self, MountEntry};
 use dfs_runtime::options::error_text;
+use dfs_runtime::unmounting::as_umount;
 use rustix::fs::{self, AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountPropagationFlags, OpenTreeFlags, open_tree};

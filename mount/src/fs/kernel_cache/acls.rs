@@ -7,7 +7,7 @@
 //! An invalidation would be quicker, but it can make the kernel ignore the reply that is on its
 //! way, and check permissions with the old mode.
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::InodeId;
 
 use super::invalidations::Invalidations;

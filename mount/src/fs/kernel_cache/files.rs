@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_client::internal::SurvivingData;
-use dfs_proto::internal::IdMap;
+use dfs_client::metadata::revocations::SurvivingData;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::{ByteRange, InodeId, Name};
 use dfs_proto::wire::namespace::{AllocateMode, DirectoryEntry};
 

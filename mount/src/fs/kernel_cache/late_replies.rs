@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::InodeId;
 
 use crate::fs::requests::{Request, Token};

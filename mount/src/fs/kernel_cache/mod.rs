@@ -40,7 +40,7 @@ mod invalidations;
 mod late_replies;
 mod listings;
 pub(super) mod names;
-pub(crate) mod notifications;
+pub mod notifications;
 mod page_use;
 mod permission_updates;
 mod permissions;
@@ -56,7 +56,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use dfs_client::Invalidation;
-use dfs_client::internal::SurvivingData;
+use dfs_client::metadata::revocations::SurvivingData;
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::posix::pages::PAGE_BYTES;

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::countdown::Countdown;
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 

@@ -1,4 +1,4 @@
-//! The state of this mount's [store claims](dfs_proto::wire::internal::store_claims).
+//! The state of this mount's [store claims](dfs_proto::wire::store_claims).
 //!
 //! A claim makes other mounts wait for the stores that this one holds. Claimants pass each other,
 //! unless one took its claim under the write delegation, which makes it *exclusive*.
@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::store_claims::StoreClaim;
 use dfs_proto::wire::namespace::Op;
+use dfs_proto::wire::store_claims::StoreClaim;
 
 /// For this long, new writebacks join a claim. Later ones wait for its release, so that a program
 /// that keeps storing into its cached pages cannot starve the file's other users.

@@ -43,11 +43,6 @@ pub(crate) mod twins;
 mod writeback_queue;
 
 /// The former name of the twins.
-#[doc(hidden)]
-pub mod shadow_pages {
-    pub use super::twins::Twins as ShadowPages;
-}
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 

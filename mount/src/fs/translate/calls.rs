@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use dfs_client::Call;
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Name};

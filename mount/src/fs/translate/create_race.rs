@@ -14,7 +14,7 @@
 
 use std::collections::VecDeque;
 
-use dfs_proto::internal::acl::{Acl, Entry, Tag};
+use dfs_proto::posix::acl::{Acl, Entry, Tag};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, XattrFlags};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::{Attributes, Cookie, InodeId};
 use dfs_proto::wire::listing::ListingBound;
 use dfs_proto::wire::namespace::DirectoryEntry;

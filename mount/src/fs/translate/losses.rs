@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_client::Call;
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 use dfs_proto::wire::namespace::{Query, QueryReply, RenameMode};

@@ -28,21 +28,20 @@ mod rename_guard;
 mod replies;
 mod set_id;
 mod snapshots;
-pub(crate) mod subtrees;
+pub mod subtrees;
 mod whiteout;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_client::Call;
-use dfs_client::internal::Submission;
-use dfs_proto::internal::mount_commands;
-use dfs_proto::limits;
+use dfs_client::mount_core::Submission;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name};
-use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply, WriteAt};
+use dfs_proto::wire::patience::Freshness;
+use dfs_proto::{limits, mount_commands};
 
 use crate::fs::ledger::{Entry, Mark};
 use crate::fs::mmap::diff::{Diff, Writeback};

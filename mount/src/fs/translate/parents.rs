@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
 
 use crate::fs::ledger::{Entry, Link};

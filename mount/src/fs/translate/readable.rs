@@ -7,8 +7,8 @@
 use dfs_client::{Call, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, ROOT};
-use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::{Op, Query, QueryReply};
+use dfs_proto::wire::owner_access::OwnerAccess;
 
 use super::replies::attributes_of;
 

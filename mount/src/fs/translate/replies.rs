@@ -1,8 +1,6 @@
 //! Converts the results of client calls into kernel replies.
 
 use dfs_proto::health::{self, Code, Severity};
-use dfs_proto::internal::mount_commands;
-use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, ChunkHash, Lane};
@@ -10,6 +8,7 @@ use dfs_proto::wire::codec;
 use dfs_proto::wire::message::StatusReport;
 use dfs_proto::wire::namespace::{OpReply, QueryReply, Totals};
 use dfs_proto::wire::quota::{Quota, QuotaLimits};
+use dfs_proto::{limits, mount_commands};
 
 use crate::fs::requests::Reply;
 

@@ -16,13 +16,13 @@
 use std::collections::VecDeque;
 
 use dfs_client::Call;
-use dfs_proto::internal::mount_commands;
+use dfs_proto::mount_commands;
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, XattrFlags};
-use dfs_proto::wire::internal::CONFINED_ROOT;
-use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, Query, RemoveTree, Totals};
+use dfs_proto::wire::owner_access::OwnerAccess;
+use dfs_proto::wire::quota::CONFINED_ROOT;
 
 use super::calls::{CallQueue, Continuation, SubtreeCall, SubtreeStep};
 use super::readable::{ReadableCheck, owner_access};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, InodeId, ROOT};
-use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::Totals;
+use dfs_proto::wire::owner_access::OwnerAccess;
 use dfs_proto::wire::quota::QuotaUsage;
 
 use crate::namespace::ops::usage::{add_entry, totals_of_directory, totals_of_file};

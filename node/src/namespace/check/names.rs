@@ -3,7 +3,7 @@
 use dfs_proto::limits::COMMAND_VISITS_MAX;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::fsck::{Checked, FoundName};
-use dfs_proto::wire::internal::library::is_temporary_name;
+use dfs_proto::wire::library::is_temporary_name;
 
 use crate::namespace::state::Namespace;
 

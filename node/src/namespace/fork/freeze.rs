@@ -13,8 +13,8 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Cookie, InodeId, Timestamp};
-use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::Totals;
+use dfs_proto::wire::owner_access::OwnerAccess;
 
 use crate::namespace::headroom::Purpose;
 use crate::namespace::ops::usage::{

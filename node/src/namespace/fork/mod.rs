@@ -23,9 +23,9 @@ use std::ops::RangeInclusive;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Timestamp};
-use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::names::LINKS_MAX;
 use dfs_proto::wire::namespace::{Fork, OpReply, Origin};
+use dfs_proto::wire::quota::CONFINED_ROOT;
 
 use crate::namespace::ops::directory::{DirectoryChange, NAME_CHARGE};
 use crate::namespace::state::Namespace;

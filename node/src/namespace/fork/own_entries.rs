@@ -1,7 +1,7 @@
 //! Lists what directories do not share with a frozen image, so that a save can record its forks.
 
 use dfs_proto::types::{Cookie, InodeId, Name};
-use dfs_proto::wire::internal::own_entries::OwnEntries;
+use dfs_proto::wire::own_entries::OwnEntries;
 
 use crate::namespace::state::Namespace;
 

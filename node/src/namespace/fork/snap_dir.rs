@@ -1,8 +1,8 @@
 //! The hidden `.snap` directory that holds a directory's snapshots, as in CephFS. It is created on
 //! demand, and is excluded from listings, forks and quotas.
 
-use dfs_proto::internal::XattrRequest;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrFlags, XattrName};
+use dfs_proto::posix::xattr_rules::XattrRequest;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, Cookie, FileKind, InodeId, SNAPSHOTS, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, SetAttributes, WithSnapshots};

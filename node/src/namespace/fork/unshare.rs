@@ -15,7 +15,7 @@ use std::borrow::Cow;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
-use dfs_proto::wire::internal::library::{Publish, StageFile};
+use dfs_proto::wire::library::{Publish, StageFile};
 use dfs_proto::wire::namespace::{AllocateMode, Op, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
 

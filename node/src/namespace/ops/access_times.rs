@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use dfs_proto::types::{InodeId, Timestamp};
-use dfs_proto::wire::internal::access_times::{AccessUpdates, MarkedFiles, is_outdated};
+use dfs_proto::wire::access_times::{AccessUpdates, MarkedFiles, is_outdated};
 use dfs_proto::wire::namespace::OpReply;
 
 use crate::namespace::Namespace;

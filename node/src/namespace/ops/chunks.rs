@@ -12,9 +12,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use dfs_proto::cluster::capacity::chunk_charge;
+use dfs_proto::cluster::locality::split_receipts;
 use dfs_proto::cluster::map::{ClusterMap, Member};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, NodeId, SessionId, UploadId};

@@ -6,13 +6,14 @@
 //! replica surplus only if enough other holders are recorded, and removes the replica's holder from
 //! the list in the same step, so no later decision can rely on that replica.
 
+use dfs_proto::cluster::locality::{displaced_target, order_with_local};
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement::{self, PlacementTable};
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{displaced_target, order_with_local};
 use dfs_proto::limits;
 use dfs_proto::types::{ChunkHash, NodeId, UploadId};
-use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
+use dfs_proto::wire::compressed::SizedReplica;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::message::Verdict;
 
 use crate::namespace::command::Effect;
@@ -195,7 +196,7 @@ impl Namespace {
     }
 
     /// By how much compression reduces the memory of one replica of the chunk.
-    pub(crate) fn saving_of(&self, hash: &ChunkHash) -> u64 {
+    pub fn saving_of(&self, hash: &ChunkHash) -> u64 {
         self.store.chunk(hash).map_or(0, ChunkRecord::saving)
     }
 

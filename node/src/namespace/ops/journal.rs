@@ -7,13 +7,12 @@
 //! - every inode that it links, or whose attributes it sets;
 //! - every file with several hard links that it renames, replaces or unlinks.
 
-use dfs_proto::internal::XattrRequest;
+use dfs_proto::posix::xattr_rules::XattrRequest;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name, SessionId, Timestamp};
 use dfs_proto::wire::batch::{
-    Batch, Change, Coalesced, JournalEntry, NewContent, NewName, StoredName,
+    Batch, Change, Coalesced, JournalEntry, NewContent, NewName, StoredName, XattrChange,
 };
-use dfs_proto::wire::internal::journal::XattrChange;
 use dfs_proto::wire::namespace::{
     ChunkClaim, OpReply, Patch, RenameMode, SetAttributes, SetTime, Source, WriteAt,
     WritebackCommit,

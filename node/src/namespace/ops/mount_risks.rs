@@ -3,7 +3,7 @@
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MountOrigin, Risk, RiskReport};
+use dfs_proto::wire::mount_risks::{MountOrigin, Risk, RiskReport};
 use dfs_proto::wire::namespace::OpReply;
 
 use super::session::Ending;

@@ -4,8 +4,8 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, Name, ROOT, Replicas, SessionId, Timestamp};
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::internal::saves::{HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, RemoveTree};
+use dfs_proto::wire::saves::{HISTORY_ATTRIBUTE, SNAPSHOT_PREFIX, SaveId, SavesState};
 
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::Inode;

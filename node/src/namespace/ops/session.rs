@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, RequestNumber, SessionId, UploadId};
-use dfs_proto::wire::internal::pipelining::{Dependency, SentCommit};
 use dfs_proto::wire::namespace::OpReply;
+use dfs_proto::wire::pipelining::{Dependency, SentCommit};
 
 use crate::namespace::command::Effect;
 use crate::namespace::state::Namespace;

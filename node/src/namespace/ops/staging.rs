@@ -3,7 +3,7 @@
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId, ROOT, SessionId, Timestamp};
-use dfs_proto::wire::internal::library::{Publish, StageFile, staged_tree_name};
+use dfs_proto::wire::library::{Publish, StageFile, staged_tree_name};
 use dfs_proto::wire::names::{check_removed, renamed_cookie};
 use dfs_proto::wire::namespace::{NewKind, OpReply};
 use dfs_proto::wire::quota::QuotaUsage;

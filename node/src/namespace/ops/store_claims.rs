@@ -1,11 +1,11 @@
-//! The table of [store claims](dfs_proto::wire::internal::store_claims). It is replicated, because
+//! The table of [store claims](dfs_proto::wire::store_claims). It is replicated, because
 //! a new leader must keep readers waiting even for a mount that it has not heard from.
 
 use dfs_proto::level::Level;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::store_claims::StoreClaim;
 use dfs_proto::wire::namespace::OpReply;
+use dfs_proto::wire::store_claims::StoreClaim;
 
 use crate::namespace::state::Namespace;
 
@@ -42,7 +42,7 @@ impl Namespace {
     }
 
     /// Whether the session may have changes to the inode that are not in the log.
-    pub(crate) fn may_buffer(&self, session: SessionId, ino: InodeId) -> bool {
+    pub fn may_buffer(&self, session: SessionId, ino: InodeId) -> bool {
         self.writer(ino) == Some(session) || self.has_store_claim(session, ino)
     }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::Suspension;
 use dfs_proto::wire::namespace::{Op, OpReply, Query};
+use dfs_proto::wire::patience::Suspension;
 
 use crate::namespace::state::Namespace;
 use crate::namespace::tables::Revocation;
@@ -85,7 +85,7 @@ impl Namespace {
         inos.into_iter().for_each(|ino| self.store.put_revocation(session, ino, None));
     }
 
-    pub(crate) fn is_suspended(&self, session: SessionId) -> bool {
+    pub fn is_suspended(&self, session: SessionId) -> bool {
         self.store.revocations(session).next().is_some()
     }
 

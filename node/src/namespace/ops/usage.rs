@@ -5,8 +5,8 @@
 
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::namespace::Totals;
+use dfs_proto::wire::owner_access::OwnerAccess;
 
 use crate::namespace::headroom::Purpose;
 use crate::namespace::state::Namespace;

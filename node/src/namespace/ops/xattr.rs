@@ -7,12 +7,15 @@
 use bytes::Bytes;
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
 use dfs_proto::cluster::replicas::Replicas;
-use dfs_proto::internal::{Inherited, XattrOutcome, XattrRequest, acl_with_mode, record_bytes};
 use dfs_proto::limits;
+use dfs_proto::posix::acl::CACHED_ACL_BYTES_MAX;
 use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags, XattrName};
+use dfs_proto::posix::xattr_rules::{
+    Inherited, XattrOutcome, XattrRequest, acl_with_mode, record_bytes,
+};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, InodeId, Timestamp};
-use dfs_proto::wire::internal::{CACHED_ACL_BYTES_MAX, XattrSet};
+use dfs_proto::wire::inode::XattrSet;
 use dfs_proto::wire::namespace::{NewKind, OpReply, QueryReply};
 
 use super::quota_charges::metadata_blocks;

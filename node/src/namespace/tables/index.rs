@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::decrement;
 use dfs_proto::posix::locks::LockTable;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
 
 use super::chunk_record::ChunkRecord;

@@ -12,9 +12,9 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, MODE_BITS, Timestamp};
-use dfs_proto::wire::internal::owner_access::OwnerAccess;
 use dfs_proto::wire::names::DIRECTORY_BYTES;
 use dfs_proto::wire::namespace::{LayoutVersion, NewKind, SetAttributes, SetTime, Totals};
+use dfs_proto::wire::owner_access::OwnerAccess;
 use dfs_proto::wire::quota::{QuotaLimits, QuotaPolicy, QuotaUsage};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -1,10 +1,10 @@
-//! The record of [mounts at risk](dfs_proto::wire::internal::mount_risks). It is replicated,
+//! The record of [mounts at risk](dfs_proto::wire::mount_risks). It is replicated,
 //! because a mount often vanishes together with the leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MountOrigin, MountProcess, Risk, RiskReport};
+use dfs_proto::wire::mount_risks::{MountOrigin, MountProcess, Risk, RiskReport};
 use serde::{Deserialize, Serialize};
 
 /// The number of ended sessions that are remembered for their losses.

@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use dfs_proto::internal::decrement;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::quota::QuotaUsage;
 

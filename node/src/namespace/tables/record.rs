@@ -18,7 +18,7 @@ use super::packed::{self, PackedFile, PackedSlot, is_packed};
 use super::packed_map::Packed;
 use super::slot::Slot;
 
-pub use dfs_proto::internal::XATTR_RECORD_BYTES;
+pub use dfs_proto::posix::xattr_rules::XATTR_RECORD_BYTES;
 
 /// Memory charged for a lock. A constant, because all builds must agree on whether an operation
 /// fits.

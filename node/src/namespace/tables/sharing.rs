@@ -28,7 +28,7 @@
 
 use std::borrow::Cow;
 
-use dfs_proto::internal::decrement;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::types::{ChunkHash, Cookie, InodeId};
 
 use super::inode::{Frozen, HardLinks, Inode, Sharing, is_frozen};

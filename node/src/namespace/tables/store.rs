@@ -8,9 +8,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
-use dfs_proto::internal::remove_member;
 use dfs_proto::posix::locks::LockTable;
 use dfs_proto::posix::xattr::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL, XattrFlags};
+use dfs_proto::sparse_maps::remove_member;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId};
 use dfs_proto::wire::quota::QuotaUsage;
 

@@ -1,7 +1,7 @@
 //! Tests the updates of access times, and the list of them that clients get.
 
-use dfs_proto::wire::internal::access_times::MARKED_FILES_MAX;
-use dfs_proto::wire::internal::saves::SavesState;
+use dfs_proto::wire::access_times::MARKED_FILES_MAX;
+use dfs_proto::wire::saves::SavesState;
 
 use super::*;
 

@@ -1,10 +1,10 @@
 //! `Op::WriteIf`.
 
-use dfs_proto::internal::{WriteCondition, extents_digest, scattered_digest};
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::types::ByteRange;
 use dfs_proto::wire::check;
-use dfs_proto::wire::namespace::{Query, QueryReply, WriteIf};
+use dfs_proto::wire::conditional_write::{extents_digest, scattered_digest};
+use dfs_proto::wire::namespace::{Query, QueryReply, WriteCondition, WriteIf};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests that a compressed chunk is charged in full exactly while a preallocated slot refers to it.
 
 use dfs_proto::random::Random;
-use dfs_proto::wire::internal::SizedReplica;
+use dfs_proto::wire::compressed::SizedReplica;
 
 use super::*;
 use crate::random_tests::{Replay, seeds};

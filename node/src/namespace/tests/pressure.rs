@@ -2,7 +2,7 @@
 
 use dfs_proto::cluster::placement;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
-use dfs_proto::wire::internal::MemoryPressure;
+use dfs_proto::wire::membership::MemoryPressure;
 
 use super::*;
 

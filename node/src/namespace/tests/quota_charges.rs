@@ -2,9 +2,8 @@
 //! tests how extended attributes, symlinks, snapshots and removed files count against a quota.
 
 use dfs_proto::posix::xattr::XattrName;
-use dfs_proto::wire::internal::CONFINED_ROOT;
 use dfs_proto::wire::namespace::RemoveTree;
-use dfs_proto::wire::quota::{AdjustCredit, QuotaLimits, QuotaUsage};
+use dfs_proto::wire::quota::{AdjustCredit, CONFINED_ROOT, QuotaLimits, QuotaUsage};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests of what the namespace does for saves and restores.
 
-use dfs_proto::wire::internal::saves::SavesState;
 use dfs_proto::wire::namespace::{Fork, SetTime};
+use dfs_proto::wire::saves::SavesState;
 
 use super::*;
 

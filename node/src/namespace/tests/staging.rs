@@ -1,6 +1,6 @@
 //! Tests files and trees that have no name until they are published.
 
-use dfs_proto::wire::internal::library::{Publish, StageFile, staged_tree_name};
+use dfs_proto::wire::library::{Publish, StageFile, staged_tree_name};
 use dfs_proto::wire::quota::QuotaLimits;
 
 use super::*;

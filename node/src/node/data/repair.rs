@@ -14,15 +14,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::capacity::chunk_charge;
+use dfs_proto::cluster::locality::split_receipts;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement;
 use dfs_proto::compression::{RATIO_MAX, StoredChunk};
-use dfs_proto::internal::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, Epoch, NodeId, UploadId};
-use dfs_proto::wire::internal::{MemoryPressure, SizedReplica};
+use dfs_proto::wire::compressed::SizedReplica;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::message::{Failure, Findings, RepairReport, ReplicationOrder, Request};
 use dfs_proto::wire::namespace::ChunkClaim;
 

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::internal::split_receipts;
+use dfs_proto::cluster::locality::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, NodeId};

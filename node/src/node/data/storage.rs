@@ -39,7 +39,7 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ByteRange, ChunkHash, Epoch, NodeId, SessionId, UploadId};
-use dfs_proto::wire::internal::{CompressedPart, CompressedUpload};
+use dfs_proto::wire::compressed::{CompressedPart, CompressedUpload};
 use dfs_proto::wire::message::{DebugAction, HeldReplica, Request, Response, Verdict};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, WriteIf};
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, ClusterId, NodeId};
-use dfs_proto::wire::internal::{AddressClaim, ClusterContents};
+use dfs_proto::wire::membership::{AddressClaim, ClusterContents};
 use dfs_proto::wire::message::{Request, Response};
 
 use crate::node::core::Node;

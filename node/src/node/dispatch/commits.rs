@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
-use dfs_proto::internal::avoidable_bytes;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
-use dfs_proto::wire::internal::pipelining::Pipelined;
-use dfs_proto::wire::internal::relinks::Relinks;
+use dfs_proto::wire::backlog::avoidable_bytes;
 use dfs_proto::wire::message::{Failure, Response};
 use dfs_proto::wire::namespace::{Op, OpReply};
+use dfs_proto::wire::pipelining::Pipelined;
+use dfs_proto::wire::relinks::Relinks;
 
 use crate::namespace::{Command, Effect};
 use crate::node::config::InjectedBug;

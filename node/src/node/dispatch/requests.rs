@@ -23,10 +23,10 @@ use dfs_proto::link::{Frame, Lane, LinkId, ProcessKind};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, Epoch, NodeId, SessionId};
+use dfs_proto::wire::access_times::RenewAfter;
 use dfs_proto::wire::activity::Operation;
+use dfs_proto::wire::compressed::CompressedUpload;
 use dfs_proto::wire::fsck::Check;
-use dfs_proto::wire::internal::CompressedUpload;
-use dfs_proto::wire::internal::access_times::RenewAfter;
 use dfs_proto::wire::message::{Body, Notice, RaftKind, Request, Response};
 use dfs_proto::wire::namespace::Query;
 

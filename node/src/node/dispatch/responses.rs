@@ -6,7 +6,7 @@ use dfs_proto::compression::StoredChunk;
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, NodeId, Timestamp};
-use dfs_proto::wire::internal::CompressedPart;
+use dfs_proto::wire::compressed::CompressedPart;
 use dfs_proto::wire::message::{Failure, Notice, Response};
 
 use crate::node::core::Node;

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, NodeId, SessionId};
-use dfs_proto::wire::internal::saves::{SaverReport, SavesReport};
 use dfs_proto::wire::message::{Request, Response};
 use dfs_proto::wire::namespace::QueryReply;
+use dfs_proto::wire::saves::{SaverReport, SavesReport};
 
 use crate::node::config::Start;
 use crate::node::core::Node;
@@ -19,7 +19,7 @@ use crate::node::saver::Saver;
 
 impl Node {
     /// Makes this node a saver. Call this before the first input.
-    pub(crate) fn enable_saves(&mut self, directory: String, every: Duration) {
+    pub fn enable_saves(&mut self, directory: String, every: Duration) {
         let is_listed = !matches!(self.io.config.start, Start::Join(_));
         if !is_listed {
             tracing::warn!(

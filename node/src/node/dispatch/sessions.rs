@@ -3,7 +3,7 @@
 
 use dfs_proto::status::Status;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
+use dfs_proto::wire::library::{LIBRARY_SESSIONS_MAX, TOO_MANY_SESSIONS};
 use dfs_proto::wire::message::Request;
 
 use crate::namespace::Command;

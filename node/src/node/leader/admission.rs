@@ -20,10 +20,10 @@ use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, SessionId, Term};
-use dfs_proto::wire::internal::pipelining::{Dependency, Pipelined};
-use dfs_proto::wire::internal::{DATA_DELEGATION, Freshness};
 use dfs_proto::wire::message::{Recall, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply, SyncStage};
+use dfs_proto::wire::patience::Freshness;
+use dfs_proto::wire::pipelining::{Dependency, Pipelined};
 
 use super::IfDelegated;
 use super::clients::locks::LockQueues;
@@ -330,7 +330,7 @@ impl Admission {
         let is_kept = |ino| {
             let mut holders = delegations.sessions_with(ino);
             holders.any(|(other, held)| {
-                other != id.session && held.delegation.contains(DATA_DELEGATION)
+                other != id.session && held.delegation.contains(Delegation::DATA)
             })
         };
         let remaining =

@@ -25,14 +25,13 @@ use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, Attributes, Delegation, Epoch, InodeId, NodeId, SessionId, Term};
+use dfs_proto::wire::access_times::{RenewAfter, RenewedLease};
 use dfs_proto::wire::activity::Waiting;
 use dfs_proto::wire::footprint::AffectedEntry;
-use dfs_proto::wire::internal::MemoryPressure;
-use dfs_proto::wire::internal::access_times::{RenewAfter, RenewedLease};
-use dfs_proto::wire::internal::pipelining::Pipelined;
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, Space, WriteIf};
+use dfs_proto::wire::pipelining::Pipelined;
 
 use super::config::InjectedBug;
 use super::data::storage::Storage;
@@ -810,7 +809,7 @@ impl Leader {
         grants: &[Grant],
     ) -> Vec<Attributes> {
         let Command::Request { op, .. } = applied.command else { return Vec::new() };
-        let either = Delegation::READ.with(SEARCH_DELEGATION);
+        let either = Delegation::READ.with(Delegation::SEARCH);
         let may_cache = |ino: &InodeId| {
             grants.iter().any(|grant| grant.ino == *ino && grant.delegation.intersects(either))
         };

@@ -11,15 +11,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use dfs_proto::internal::decrement;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, InodeId, NodeId, SessionId, UploadId};
+use dfs_proto::wire::access_times::RenewAfter;
 use dfs_proto::wire::fsck::Check;
-use dfs_proto::wire::internal::Freshness;
-use dfs_proto::wire::internal::access_times::RenewAfter;
 use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::patience::Freshness;
 
 use crate::node::config::InjectedBug;
 use crate::node::io::{Io, ReplyTo};

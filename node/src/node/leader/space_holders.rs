@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::breakdown::Breakdown;
-use dfs_proto::wire::internal::sessions::RemovedFiles;
+use dfs_proto::wire::breakdown::Breakdown;
+use dfs_proto::wire::sessions::RemovedFiles;
 
 use super::clients::open_files::OpenFiles;
 use super::gc::orphans::is_any_open;

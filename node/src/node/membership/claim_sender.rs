@@ -16,7 +16,7 @@ use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs_proto::random::Random;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId};
-use dfs_proto::wire::internal::AddressClaim;
+use dfs_proto::wire::membership::AddressClaim;
 use dfs_proto::wire::message::{Request, Response};
 
 use super::leader_watch::LeaderWatch;

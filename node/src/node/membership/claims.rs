@@ -24,7 +24,7 @@ use std::time::Duration;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::Epoch;
-use dfs_proto::wire::internal::{AddressClaim, ClusterContents};
+use dfs_proto::wire::membership::{AddressClaim, ClusterContents};
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, LogEntry};

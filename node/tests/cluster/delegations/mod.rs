@@ -22,8 +22,6 @@ use dfs_proto::types::{
     Address, Attributes, Cookie, Delegation, InodeId, Name, ROOT, RequestNumber, SessionId, Term,
     Timestamp,
 };
-use dfs_proto::wire::internal::DATA_DELEGATION;
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Body, Failure, Grant, Notice, Recall, Request, Response};
 use dfs_proto::wire::namespace::{
     NewKind, Op, OpReply, Patch, Query, QueryReply, SetAttributes, Source, SyncStage, WriteAt,
@@ -442,7 +440,7 @@ fn mutation_waits_for_recall_acknowledgments() {
     let before = leader.messages;
     let request = leader.send_op(A, chmod(file.ino, 0o600));
     assert_eq!(leader.response(A, request), None);
-    assert_eq!(leader.recalls(B), [Recall::Inode { ino: file.ino, keep: DATA_DELEGATION }]);
+    assert_eq!(leader.recalls(B), [Recall::Inode { ino: file.ino, keep: Delegation::DATA }]);
     // During the recall, queries see the old state and get no delegation.
     let (answer, grants) = leader.query(B, Query::Attributes { ino: file.ino }).unwrap();
     assert!(
@@ -468,7 +466,7 @@ fn open_file_keeps_its_data_delegated_until_a_write() {
     leader.send_op(A, chmod(ino, 0o600));
     assert_eq!(
         leader.query(B, Query::Open { ino, sequence: 1 }).unwrap().1,
-        [grant(ino, DATA_DELEGATION)]
+        [grant(ino, Delegation::DATA)]
     );
     leader.acknowledge(B);
     leader.op(A, chmod(ino, 0o644)).unwrap();
@@ -533,7 +531,7 @@ fn repeated_entry_recalls_revoke_directory() {
         assert!(leader.response(A, request).is_some());
     }
     leader.send_op(A, create("last", false));
-    assert_eq!(leader.recalls(B), [Recall::Inode { ino: ROOT, keep: SEARCH_DELEGATION }]);
+    assert_eq!(leader.recalls(B), [Recall::Inode { ino: ROOT, keep: Delegation::SEARCH }]);
     leader.acknowledge(B);
     leader.create(A, "free", false);
 }

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dfs_client::internal::attributes;
+use dfs_client::blocking::queries::attributes;
 use dfs_client::{Call, Client, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};

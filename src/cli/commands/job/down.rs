@@ -3,7 +3,8 @@
 
 use std::path::PathBuf;
 
-use dfs_runtime::internal::{inherited_job, working_mount};
+use dfs_runtime::discovery::mounted::working_mount;
+use dfs_runtime::job_secret::inherited_job;
 
 use super::allocation;
 use super::parallel::print_status;

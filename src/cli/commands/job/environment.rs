@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use dfs_runtime::internal::job_variables;
+use dfs_runtime::job_secret::job_variables;
 
 use super::state_dir;
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use dfs_client::{Call, Client, Options};
 use dfs_proto::types::{Address, ROOT};
-use dfs_proto::wire::internal::mount_risks::MountProcess;
+use dfs_proto::wire::mount_risks::MountProcess;
 use dfs_proto::wire::namespace::{Op, SetAttributes};
 use dfs_runtime::mountinfo;
 use dfs_runtime::secret::SecretFile;

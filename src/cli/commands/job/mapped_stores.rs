@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use dfs_client::Client;
-use dfs_proto::wire::internal::mount_risks::MountState;
-use dfs_proto::wire::internal::patience::REVOKE_AFTER;
+use dfs_proto::wire::mount_risks::MountState;
+use dfs_proto::wire::patience::REVOKE_AFTER;
 use dfs_runtime::text::read_lossy;
 use dfs_runtime::timeout::Timeout;
 

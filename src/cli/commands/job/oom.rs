@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::Path;
 
-use dfs_runtime::internal::machine_memory;
+use dfs_runtime::options::memory::machine_memory;
 use dfs_runtime::options::memory_default;
 
 use super::state_dir::{self, MOUNT, NODE};

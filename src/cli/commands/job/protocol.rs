@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use dfs_proto::types::Address;
-use dfs_proto::wire::internal::mount_risks::{MountAtRisk, MountProcess};
+use dfs_proto::wire::mount_risks::{MountAtRisk, MountProcess};
 use serde::{Deserialize, Serialize};
 
 use super::hosts::Host;

@@ -63,7 +63,7 @@ fn execute(options: &Run, directory: &Path) -> io::Result<ExitStatus> {
     if let Some(adjustment) = oom::command_adjustment(&options.up.start, directory) {
         let adjustment = adjustment.to_string();
         let die_first = move || {
-            dfs_runtime::internal::adjust_oom_score(adjustment.as_bytes());
+            dfs_runtime::oom::adjust_oom_score(adjustment.as_bytes());
             Ok(())
         };
         // SAFETY: the closure is async-signal-safe.

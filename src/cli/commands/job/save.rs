@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use dfs_client::Client;
-use dfs_proto::wire::internal::mount_risks::MountState;
+use dfs_proto::wire::mount_risks::MountState;
 use dfs_runtime::timeout::Timeout;
 
 use super::mapped_stores;

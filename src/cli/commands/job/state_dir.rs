@@ -17,10 +17,10 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use dfs_client::internal::connect_reserved;
+use dfs_client::blocking::Opening;
 use dfs_client::{Client, Options};
 use dfs_proto::types::Address;
-use dfs_runtime::internal::published_by;
+use dfs_runtime::discovery::published::published_by;
 use dfs_runtime::mountinfo;
 use dfs_runtime::secret::SecretFile;
 use dfs_runtime::timeout::Timeout;
@@ -86,7 +86,8 @@ impl Record {
     pub fn connect(&self) -> Result<Client, String> {
         let secret = Some(SecretFile::open(&self.secret_file)?);
         let options = Options { secret, ..Options::default() };
-        connect_reserved(&self.nodes, options).map_err(|error| error.status.to_string())
+        Client::connect_as(&self.nodes, options, Opening::Command)
+            .map_err(|error| error.status.to_string())
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::path::Path;
 
-use dfs_proto::wire::internal::mount_risks::MountAtRisk;
+use dfs_proto::wire::mount_risks::MountAtRisk;
 
 use super::connections::{Connections, THIS_MACHINE};
 use super::hosts::Host;

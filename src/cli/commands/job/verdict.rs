@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use dfs_proto::wire::internal::mount_risks::MountAtRisk;
+use dfs_proto::wire::mount_risks::MountAtRisk;
 
 use super::protocol::MountEnd;
 
@@ -60,7 +60,7 @@ pub fn hosts_with_losses(
 
 #[cfg(test)]
 mod tests {
-    use dfs_proto::wire::internal::mount_risks::{MountProcess, MountState};
+    use dfs_proto::wire::mount_risks::{MountProcess, MountState};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fmt, io};
 
-use dfs_proto::internal::mount_commands::INODE;
+use dfs_proto::mount_commands::INODE;
 
 use crate::failure::Failure;
 use crate::host::mounts::directory_of;

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
 
-use dfs_proto::internal::mount_commands::{FORK, OUTCOME, SNAPDIR, SNAPSHOT, TOTALS};
+use dfs_proto::mount_commands::{FORK, OUTCOME, SNAPDIR, SNAPSHOT, TOTALS};
 use dfs_proto::types::Name;
 
 use super::attributes::{announce, explain, read};

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use dfs_proto::internal::mount_commands::{INODE, LAYOUT, ORIGIN};
+use dfs_proto::mount_commands::{INODE, LAYOUT, ORIGIN};
 use dfs_proto::types::FileKind;
 
 use super::attributes::{USAGE, numbers, read, read_numbers};

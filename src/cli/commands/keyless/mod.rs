@@ -15,10 +15,10 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use dfs_client::internal::LastLink;
-use dfs_proto::internal::mount_commands::NODES;
+use dfs_client::blocking::links::LastLink;
+use dfs_proto::mount_commands::NODES;
 use dfs_proto::types::Address;
-use dfs_runtime::internal::CLUSTER_ATTRIBUTE;
+use dfs_runtime::discovery::mount_identity::CLUSTER_ATTRIBUTE;
 use dfs_runtime::mountinfo::MountEntry;
 use dfs_runtime::options::parse_addresses;
 

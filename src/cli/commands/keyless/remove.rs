@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
-use dfs_proto::internal::mount_commands::{REMOVE, SETTLED, TOTALS};
+use dfs_proto::mount_commands::{REMOVE, SETTLED, TOTALS};
 use nix::dir::{Dir, Type};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag};

@@ -5,11 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use dfs_client::{Quota, QuotaLimits, Totals};
-use dfs_proto::internal::mount_commands::{HEALTH, INODE, QUOTA};
+use dfs_proto::mount_commands::{HEALTH, INODE, QUOTA};
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::Space;
-use dfs_proto::wire::quota::QuotaUsage;
+use dfs_proto::wire::namespace::{Space, Totals};
+use dfs_proto::wire::quota::{Quota, QuotaLimits, QuotaUsage};
 use dfs_runtime::clock;
 use nix::sys::statvfs::statvfs;
 use serde_json::json;

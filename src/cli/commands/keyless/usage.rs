@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use dfs_client::Totals;
-use dfs_proto::internal::mount_commands::TOTALS;
+use dfs_proto::mount_commands::TOTALS;
+use dfs_proto::wire::namespace::Totals;
 
 use super::attributes::{numbers, read};
 use crate::commands::du::{self, Groups, Usage};

@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use dfs_client::StatusReport;
 use dfs_proto::health;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, ROOT};
-use dfs_proto::wire::internal::saves::SaveId;
+use dfs_proto::wire::message::StatusReport;
+use dfs_proto::wire::saves::SaveId;
 
 use super::attempt::AttemptError;
 use super::directory::warn_of_unrestored;

@@ -1,10 +1,10 @@
 //! Estimates whether a save would fit into its cluster again, while the files are still in memory.
 
-use dfs_client::Space;
 use dfs_proto::cluster::capacity::{capacity, overwrite_headroom};
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::types::Replicas;
 use dfs_proto::wire::message::MemberReport;
+use dfs_proto::wire::namespace::Space;
 
 use super::check::{self, Depth, Summary};
 use super::fork_map::ForkMap;

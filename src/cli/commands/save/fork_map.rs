@@ -9,8 +9,8 @@ use dfs_client::Client;
 use dfs_proto::limits::READDIR_ENTRIES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Cookie, InodeId, Name};
-use dfs_proto::wire::internal::own_entries::OwnEntries;
 use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::wire::own_entries::OwnEntries;
 use serde::{Deserialize, Serialize};
 
 use super::format::ObjectName;

@@ -7,13 +7,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 use dfs_client::Client;
-use dfs_client::internal::DataCall;
+use dfs_client::calls::whole_chunks::DataCall;
 use dfs_proto::limits::CHUNK_BYTES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Name, Replicas};
 use dfs_proto::wire::fsck::{Check, Checked, Position};
-use dfs_proto::wire::internal::saves::HEALING_DIRECTORY;
 use dfs_proto::wire::namespace::{NewKind, Patch, Source, WriteAt};
+use dfs_proto::wire::saves::HEALING_DIRECTORY;
 
 use super::format::ObjectName;
 use super::packs::Packs;

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dfs_client::internal::{DataCall, submit_data};
-use dfs_client::{Call, Client, Reply, Space};
+use dfs_client::calls::whole_chunks::DataCall;
+use dfs_client::{Call, Client, Reply};
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{Op, Patch, SetAttributes, Source, WriteAt};
+use dfs_proto::wire::namespace::{Op, Patch, SetAttributes, Source, Space, WriteAt};
 
 use super::fit::INODE_BYTES;
 use super::format::ObjectName;
@@ -91,7 +91,7 @@ impl<'a> Pins<'a> {
             if held >= self.space.available / RELEASE_DIVISOR
                 || end == self.chunks.len().min(first + WRITE_PATCHES_MAX)
             {
-                submit_data(self.client, self.write(first..end, |_| Source::Hole))?.wait()?;
+                self.client.submit_data(self.write(first..end, |_| Source::Hole))?.wait()?;
                 (first, held) = (end, 0);
             }
             Ok((self.chunks[slot].0, bytes))

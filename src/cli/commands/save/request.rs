@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use dfs_proto::health::{self, Code};
-use dfs_proto::wire::internal::saves::{SavesReport, Task};
 use dfs_proto::wire::namespace::Query;
+use dfs_proto::wire::saves::{SavesReport, Task};
 use serde_json::json;
 
 use crate::failure::Failure;

@@ -12,11 +12,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use dfs_client::{Client, Space};
+use dfs_client::Client;
 use dfs_proto::cluster::replicas::Replicas;
 use dfs_proto::compression;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
+use dfs_proto::wire::namespace::Space;
 
 use super::check::{self, Depth, Summary};
 use super::extract::{self, Extracted, Extractor, Target};

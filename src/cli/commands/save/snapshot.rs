@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use dfs_client::{Call, Client, Reply, Totals};
+use dfs_client::{Call, Client, Reply};
 use dfs_proto::posix::xattr::XattrFlags;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name};
-use dfs_proto::wire::internal::saves::SNAPSHOT_PREFIX;
-use dfs_proto::wire::namespace::{Query, QueryReply};
+use dfs_proto::wire::namespace::{Query, QueryReply, Totals};
+use dfs_proto::wire::saves::SNAPSHOT_PREFIX;
 use dfs_runtime::entropy;
 
 use crate::failure::Failure;

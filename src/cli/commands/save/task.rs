@@ -6,7 +6,7 @@ use std::path::Path;
 use dfs_proto::health;
 use dfs_proto::level::Level;
 use dfs_proto::types::ClusterId;
-use dfs_proto::wire::internal::saves::{
+use dfs_proto::wire::saves::{
     Order, SETTINGS_VARIABLE, SaveId, SaveNotes, Task, TaskOutput, TaskSettings,
 };
 use nix::sys::prctl;
@@ -38,10 +38,10 @@ pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure
     let settings = std::env::var(SETTINGS_VARIABLE).unwrap_or("{}".into());
     let TaskSettings { keep, scrubs, heals, hosts } =
         serde_json::from_str(&settings).map_err(mismatch)?;
-    dfs_runtime::internal::inherit_hosts(hosts);
+    dfs_runtime::net::resolver::inherit_hosts(hosts);
     progress::report_to_node();
     // Nodes run as an ordinary user, who could not take a snapshot of other users' files.
-    dfs_client::internal::act_as_root();
+    dfs_client::blocking::act_as_root();
     if let Err(error) = find_or_create(directory) {
         return Err(Failure::new(format!(
             "{}: {}; mount its disk, or create it for the node's user if there are no saves yet",

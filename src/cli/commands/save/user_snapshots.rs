@@ -3,7 +3,7 @@
 
 use std::ffi::OsStr;
 
-use dfs_client::internal::attributes;
+use dfs_client::blocking::queries::attributes;
 use dfs_client::{Call, Client, ReadDir};
 use dfs_proto::posix::xattr::XattrName;
 use dfs_proto::status::Status;
@@ -116,7 +116,7 @@ fn path_of(client: &Client, item: &WithSnapshots) -> Result<TreePath, Status> {
             QueryReply::Attributes(found) if found.links > 0 => found.parent,
             _ => return Err(Status::NotFound),
         };
-        let is_other = |entry: &Result<dfs_client::DirectoryEntry, Status>| {
+        let is_other = |entry: &Result<dfs_proto::wire::namespace::DirectoryEntry, Status>| {
             entry.as_ref().is_ok_and(|it| it.attributes.ino != ino)
         };
         match ReadDir::new(client, parent).find(|entry| !is_other(entry)).transpose()? {

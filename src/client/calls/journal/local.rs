@@ -9,14 +9,14 @@
 //!
 //! Operations that are rare or need global knowledge always go to the leader: `RENAME_EXCHANGE`,
 //! moving a directory to another parent, and some [attribute changes](super::local_attributes). So
-//! do those that would [block others' paths](dfs_proto::wire::internal::open_paths).
+//! do those that would block others' paths.
 //!
 //! The kernel may cache a locally created inode right away, because no other session knows of it
 //! yet. [`Cluster::on_batch_applied`] describes what happens once the leader has the inode.
 
-use dfs_proto::internal::{Inherited, XattrRequest};
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrFlags};
+use dfs_proto::posix::xattr_rules::{Inherited, XattrRequest};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, MODE_BITS, Name, Timestamp};
 use dfs_proto::wire::batch::{Change, JournalEntry, NewName};

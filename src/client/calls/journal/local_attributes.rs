@@ -11,15 +11,13 @@
 //!   `node/src/namespace/ops/open_paths.rs`.
 
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
-use dfs_proto::internal::{
-    SharingBug, XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, record_bytes,
-};
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{CAPABILITY, XattrFlags};
+use dfs_proto::posix::xattr_rules::{XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, record_bytes};
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
-use dfs_proto::wire::batch::{Change, JournalEntry};
-use dfs_proto::wire::internal::journal::XattrChange;
+use dfs_proto::wire::batch::{Change, JournalEntry, XattrChange};
 use dfs_proto::wire::namespace::{OpReply, SetAttributes, SetTime};
 use dfs_proto::wire::quota::QuotaUsage;
 

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
-use dfs_proto::wire::internal::Freshness;
 use dfs_proto::wire::namespace::{ChunkLocation, Extent, LayoutVersion, QueryReply, Source};
+use dfs_proto::wire::patience::Freshness;
 
 use super::chunk_prefetch::{prefetch_range, round_up_small};
 use super::extents::{ExtentMap, NewLayout};

@@ -10,11 +10,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use dfs_proto::internal::{ChunkExtents, WriteCondition, extents_digest, scattered_digest};
 use dfs_proto::limits::{SLOT_BYTES, SLOT_EXTENTS_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId};
-use dfs_proto::wire::namespace::{Extent, Query, QueryReply, Source, WriteAt};
+use dfs_proto::wire::conditional_write::{extents_digest, scattered_digest};
+use dfs_proto::wire::namespace::{
+    ChunkExtents, Extent, Query, QueryReply, Source, WriteAt, WriteCondition,
+};
 
 use super::plan::plan_runs;
 use crate::calls::write::machine::Failure;

@@ -14,12 +14,11 @@
 //! orders pieces that are not ready yet, keeps that order across retries, and fails them together,
 //! whereas a write leaves its group after one attempt. A common queue would need all three rules.
 
-use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::wire::message::Response;
-use dfs_proto::wire::namespace::{Op, Source};
+use dfs_proto::wire::namespace::{Op, Source, WriteCondition};
 
 use crate::calls::Calls;
 use crate::calls::data_path::DataPath;

@@ -4,11 +4,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits::SLOT_BYTES;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{OpReply, WriteAt};
+use dfs_proto::wire::namespace::{OpReply, WriteAt, WriteCondition};
 
 use crate::calls::Calls;
 use crate::calls::data_path::{DataPath, Finished};

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::internal::WriteCondition;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, ChunkHash, InodeId, UploadId};
 use dfs_proto::wire::namespace::{
-    CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WriteIf, WritebackCommit,
+    CompactedFile, LayoutVersion, Op, OpReply, Patch, Source, WriteAt, WriteCondition, WriteIf,
+    WritebackCommit,
 };
 
 use super::hashing::HashQueue;

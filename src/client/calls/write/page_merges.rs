@@ -11,10 +11,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_proto::internal::{WriteCondition, extents_digest, replaced_range};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::Patch;
+use dfs_proto::wire::conditional_write::{extents_digest, replaced_range};
+use dfs_proto::wire::namespace::{Patch, WriteCondition};
 
 use crate::calls::read::extents::ExtentMap;
 use crate::cluster::Cluster;

@@ -15,15 +15,18 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::internal::{IdMap, avoidable_bytes_in, record_bytes, replace_presence};
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::posix::xattr::XattrFlags;
+use dfs_proto::posix::xattr_rules::{record_bytes, replace_presence};
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Timestamp};
-use dfs_proto::wire::batch::{Batch, Change, JournalEntry, NewContent, NewName, StoredName};
-use dfs_proto::wire::internal::journal::XattrChange;
+use dfs_proto::wire::backlog::avoidable_bytes_in;
+use dfs_proto::wire::batch::{
+    Batch, Change, JournalEntry, NewContent, NewName, StoredName, XattrChange,
+};
 use dfs_proto::wire::message::{Grant, Request};
 use dfs_proto::wire::namespace::{
     ChunkClaim, InodeBlock, Op, Query, SetAttributes, SetTime, WriteIf,

@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use dfs_proto::cluster::capacity::writeback_charge;
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::posix::pages;
 use dfs_proto::status::Status;

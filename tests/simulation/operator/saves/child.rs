@@ -7,8 +7,8 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use dfs_cli::internal::saves::tasks::{Cluster, Newest, RestorePlan, SavePlan};
-use dfs_cli::internal::saves::{Ancestry, Manifest, Saved, UNRESTORED};
+use dfs_cli::saves::tasks::{Cluster, Newest, RestorePlan, SavePlan};
+use dfs_cli::saves::{Ancestry, Manifest, Saved, UNRESTORED};
 use dfs_client::{Call, Reply};
 use dfs_proto::health;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
@@ -16,10 +16,10 @@ use dfs_proto::posix::xattr::{XattrCondition, XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, Cookie, InodeId, ROOT};
 use dfs_proto::wire::fsck::{Check, Checked};
-use dfs_proto::wire::internal::saves::{
+use dfs_proto::wire::namespace::{LockWait, NewKind, Op, OpReply, Query, QueryReply, SetLock};
+use dfs_proto::wire::saves::{
     HEALING_DIRECTORY, HISTORY_ATTRIBUTE, Order, SNAPSHOT_PREFIX, SaveId, Task,
 };
-use dfs_proto::wire::namespace::{LockWait, NewKind, Op, OpReply, Query, QueryReply, SetLock};
 
 use super::disk::{Condition, Disk, Save};
 use super::ledger::Ledger;

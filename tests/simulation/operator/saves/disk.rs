@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_cli::internal::saves::retention::{self, Keep, Verdict};
-use dfs_cli::internal::saves::tasks::Newest;
-use dfs_cli::internal::saves::{self as rules, Listing, Manifest, REPLACED, UNRESTORED};
+use dfs_cli::saves as rules;
+use dfs_cli::saves::retention::{self, Keep, Verdict};
+use dfs_cli::saves::tasks::Newest;
+use dfs_cli::saves::{Listing, Manifest, REPLACED, UNRESTORED};
 
 use super::ledger::Ledger;
 

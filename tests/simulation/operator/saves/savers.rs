@@ -6,9 +6,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use dfs_cli::internal::saves::tasks::Newest;
+use dfs_cli::saves::tasks::Newest;
 use dfs_client::Reply;
-use dfs_node::internal;
 use dfs_node::node::Node;
 use dfs_proto::health::{self, Severity};
 use dfs_proto::status::Status;
@@ -104,10 +103,10 @@ impl Savers {
     }
 }
 
-fn tasks_of(world: &mut World, node: Pid) -> Option<(&mut internal::Saver, Time)> {
+fn tasks_of(world: &mut World, node: Pid) -> Option<(&mut dfs_node::node::saver::Saver, Time)> {
     let process = world.processes.get_mut(&node)?;
     let now = process.clock.local(world.now);
-    Some((internal::saver(process.as_node_mut()?)?, now))
+    Some((process.as_node_mut()?.saver()?, now))
 }
 
 impl Saver {
@@ -171,6 +170,6 @@ fn connect(world: &mut World, machine: usize) -> Pid {
 /// Lets a new client into a cluster that is closed for a restore.
 pub fn open_early(world: &mut World, pid: Pid) {
     if let Some(Program::Client(core)) = world.processes.get_mut(&pid).map(|it| &mut it.program) {
-        dfs_client::internal::open_early(core);
+        core.open_early();
     }
 }

@@ -11,7 +11,7 @@ use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkId, ProcessKind, Sessi
 use dfs_proto::random::Random;
 use dfs_proto::types::{ChunkHash, RequestNumber, UploadId};
 use dfs_proto::wire::access::{self, Access};
-use dfs_proto::wire::internal::access_times::RenewAfter;
+use dfs_proto::wire::access_times::RenewAfter;
 use dfs_proto::wire::message::{Body, Request};
 use dfs_proto::wire::namespace::{ChunkClaim, Op, Patch, Query, Source};
 use dfs_proto::wire::{check, codec};

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use dfs_client::Call;
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
+use dfs_proto::sharing_bug::SharingBug;
 
 use crate::kernel::{Kernel, Linux, Load};
 use crate::plan::{Fault, LEADER, Plan};

@@ -16,8 +16,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dfs_client::{Call, Reply};
-use dfs_proto::internal::SharingBug;
 use dfs_proto::level::Level;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::{Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Query, QueryReply};
 

@@ -243,7 +243,7 @@ impl Model {
         for (index, directory) in self.directories.iter_mut().enumerate() {
             let ino = directory.ino;
             let attributes = namespace.attributes(ino).expect("it is never removed");
-            let may_buffer = |session: &_| dfs_node::internal::may_buffer(namespace, *session, ino);
+            let may_buffer = |session: &_| namespace.may_buffer(*session, ino);
             let is_committed = !sessions.iter().any(may_buffer);
             if !is_committed && directory.committed.is_some() {
                 let was_busy = self.now < directory.searched_at + SECOND / 2;

@@ -4,9 +4,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use dfs_client::internal::Environment;
+use dfs_client::environment::Environment;
 use dfs_client::{Call, Reply};
-use dfs_node::internal::{excludes_others, may_buffer};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{ByteRange, InodeId, ROOT};
@@ -22,6 +21,7 @@ use super::{for_seeds, start_mounts};
 use crate::calls::write;
 use crate::kernel::{Linux, Load, Mapping, OpenFile, PAGE};
 use crate::run::Run;
+use crate::run::checks::excludes_others;
 use crate::world::network::Pid;
 use crate::world::{Death, MILLISECOND, SECOND};
 
@@ -118,7 +118,7 @@ impl Finished {
     fn has_claim(&mut self, mount: Pid) -> bool {
         let session = self.run.world.mount(mount).session();
         self.run.world.nodes().map(|(_, node)| node.namespace()).all(|namespace| {
-            may_buffer(namespace, session, self.ino)
+            namespace.may_buffer(session, self.ino)
                 && !excludes_others(namespace, session, self.ino)
         })
     }

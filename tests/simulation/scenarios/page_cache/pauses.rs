@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use dfs_client::Call;
-use dfs_node::internal::excludes_others;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::InodeId;
@@ -18,6 +17,7 @@ use super::{cache_bytes, for_seeds, start_with};
 use crate::calls::write;
 use crate::kernel::{Linux, OpenFile};
 use crate::run::Run;
+use crate::run::checks::excludes_others;
 use crate::world::SECOND;
 use crate::world::network::Pid;
 

@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use dfs_client::Call;
-use dfs_node::internal::may_buffer;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -166,7 +165,7 @@ fn a_sync_and_an_operation_on_the_tree_wait_for_the_stores_at_the_limit() {
         run.call_ok(admin, call);
 
         let session = run.world.mount(holder).session();
-        assert!(run.world.nodes().any(|(_, it)| !may_buffer(it.namespace(), session, file.ino)));
+        assert!(run.world.nodes().any(|(_, it)| !it.namespace().may_buffer(session, file.ino)));
         run.world.mount(holder).safeguards().contains(&"store_claims")
     });
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::types::{InodeId, ROOT};
 
 use crate::fs::kernel_cache::notifications::{Notification, Notifications};

@@ -27,7 +27,7 @@ mod unlinks;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, Name};

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::IdMap;
+use dfs_proto::id_map::IdMap;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, InodeId};
 

@@ -1,12 +1,12 @@
 //! Conditional writes, with which clients merge mapped pages, rewrite slots and split chunks.
 
-use dfs_proto::internal::{
-    ChunkExtents, WriteCondition, extents_digest, replaced_range, scattered_digest,
-};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, InodeId, SessionId, Timestamp};
-use dfs_proto::wire::namespace::{Extent, OpReply, Patch, Source, WriteAt, WriteIf};
+use dfs_proto::wire::conditional_write::{extents_digest, replaced_range, scattered_digest};
+use dfs_proto::wire::namespace::{
+    ChunkExtents, Extent, OpReply, Patch, Source, WriteAt, WriteCondition, WriteIf,
+};
 
 use super::WriteContext;
 use super::admission::SEARCH_VISITS_MAX;

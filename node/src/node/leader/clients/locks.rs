@@ -19,9 +19,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use dfs_proto::internal::remove_member;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockOwner, LockRange};
+use dfs_proto::sparse_maps::remove_member;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};

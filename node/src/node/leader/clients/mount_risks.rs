@@ -1,8 +1,8 @@
-//! Lists the [mounts at risk](dfs_proto::wire::internal::mount_risks), from the log's record and
+//! Lists the [mounts at risk](dfs_proto::wire::mount_risks), from the log's record and
 //! this leader's leases.
 
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::mount_risks::{MountAtRisk, MountState, Risk};
+use dfs_proto::wire::mount_risks::{MountAtRisk, MountState, Risk};
 
 use crate::namespace::{Namespace, SessionState};
 use crate::node::io::Io;

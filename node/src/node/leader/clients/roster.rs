@@ -11,9 +11,9 @@ use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Address, InodeId, SessionId};
-use dfs_proto::wire::internal::mount_risks::{MountOrigin, MountProcess};
-use dfs_proto::wire::internal::patience::AwaitedClient;
-use dfs_proto::wire::internal::sessions::{
+use dfs_proto::wire::mount_risks::{MountOrigin, MountProcess};
+use dfs_proto::wire::patience::AwaitedClient;
+use dfs_proto::wire::sessions::{
     ClientDescription, ClientOrigin, HeldLock, RemovedFiles, SessionReport,
 };
 

@@ -11,8 +11,8 @@ use dfs_proto::link::LinkId;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{RequestNumber, SessionId};
-use dfs_proto::wire::internal::Suspension;
 use dfs_proto::wire::message::Response;
+use dfs_proto::wire::patience::Suspension;
 
 use crate::namespace::{Command, SUSPENDED, SessionState};
 use crate::node::io::Io;

@@ -9,7 +9,7 @@ use dfs_proto::cluster::capacity;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::MemoryPressure;
+use dfs_proto::wire::membership::MemoryPressure;
 use dfs_proto::wire::message::Notice;
 use dfs_proto::wire::namespace::Op;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_proto::internal::split_receipts;
+use dfs_proto::cluster::locality::split_receipts;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{SessionId, UploadId};

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use dfs_proto::time::Time;
 use dfs_proto::types::{NodeId, SessionId};
-use dfs_proto::wire::internal::saves::{SavesReport, Task};
+use dfs_proto::wire::saves::{SavesReport, Task};
 
 use crate::namespace::{Namespace, Shutdown, ShutdownStep};
 use crate::node::io::Io;

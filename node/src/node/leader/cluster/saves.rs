@@ -15,8 +15,8 @@ use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, NodeId};
-use dfs_proto::wire::internal::saves::{Order, SaveId, SaverReport, SavesReport, SavesState, Task};
 use dfs_proto::wire::message::{RepairReport, Request};
+use dfs_proto::wire::saves::{Order, SaveId, SaverReport, SavesReport, SavesState, Task};
 
 use super::final_save::FinalSave;
 use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};

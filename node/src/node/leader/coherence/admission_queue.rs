@@ -18,14 +18,13 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use dfs_proto::internal::decrement;
 use dfs_proto::limits;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, Name, RequestNumber, SessionId};
-use dfs_proto::wire::internal::pipelining::Dependency;
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Op, Query};
+use dfs_proto::wire::pipelining::Dependency;
 
 use super::holds::Holds;
 use super::lock_set::{EntryKey, LockSet};
@@ -330,7 +329,7 @@ impl AdmissionQueue {
     /// Whether a pending operation changes more of the directory than its entries.
     pub fn is_changing_itself(&self, directory: InodeId) -> bool {
         let mut changes = self.changing.get(&directory).into_iter().flatten();
-        changes.any(|(_, kept)| !kept.contains(SEARCH_DELEGATION))
+        changes.any(|(_, kept)| !kept.contains(Delegation::SEARCH))
     }
 
     /// The pending requests for a store claim on the file.

@@ -3,7 +3,7 @@
 //! A change is *shared* if another session has used the directory since the previous change, or had
 //! to be recalled for it. After a few of those the directory is *busy*, until there has been none
 //! for [`limits::CONTENDED_TIME`]. Sessions then get a
-//! [search delegation](dfs_proto::wire::internal::search) on it.
+//! [search delegation](dfs_proto::wire::search) on it.
 //!
 //! Only *readers* keep their cached entries, which are then recalled one by one. A writer loses all
 //! of them to the next change by another, because its recalls are slow: they find the directory

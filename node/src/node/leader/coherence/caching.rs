@@ -6,15 +6,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
-use dfs_proto::internal::SharingBug;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, InodeId, SessionId, Term};
 use dfs_proto::wire::batch::Change;
-use dfs_proto::wire::internal::DATA_DELEGATION;
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::{Grant, Notice, Recall};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, Query, QueryReply};
 
@@ -128,8 +126,8 @@ impl Caching {
             recalls.extend(covered_files.conflicts(by, lock_set, done, delegations, namespace));
         }
         let forgotten = match (io.sharing_bug, lock_set.acquires.is_empty()) {
-            (Some(SharingBug::SearchOutlivesChmod), true) => Some(SEARCH_DELEGATION),
-            _ => io.has_injected_bug(InjectedBug::DataHoldersForgotten).then_some(DATA_DELEGATION),
+            (Some(SharingBug::SearchOutlivesChmod), true) => Some(Delegation::SEARCH),
+            _ => io.has_injected_bug(InjectedBug::DataHoldersForgotten).then_some(Delegation::DATA),
         };
         if let Some(forgotten) = forgotten {
             recalls.retain_mut(|(session, item)| {
@@ -226,7 +224,7 @@ impl Caching {
 
     fn searchers(&self, ino: InodeId) -> impl Iterator<Item = SessionId> {
         let holders = self.delegations.sessions_with(ino);
-        holders.filter(|(_, held)| held.delegation.contains(SEARCH_DELEGATION)).map(|(id, _)| id)
+        holders.filter(|(_, held)| held.delegation.contains(Delegation::SEARCH)).map(|(id, _)| id)
     }
 
     /// Called when `session` asks for a write delegation. Recalls the search delegations of the
@@ -248,7 +246,7 @@ impl Caching {
     pub fn awaits_searcher(&self, now: Time, session: SessionId, ino: InodeId) -> bool {
         self.searchers(ino).any(|other| {
             other != session
-                && self.queue.recalls.is_recalled(other, ino, SEARCH_DELEGATION)
+                && self.queue.recalls.is_recalled(other, ino, Delegation::SEARCH)
                 && !self.leases.is_expired(now, other)
         })
     }
@@ -515,10 +513,10 @@ impl Caching {
                         self.queue.holds.on_writer_recalled(now, *ino, recall.stalled_for(now));
                     }
                     let all = Delegation::READ.with(Delegation::NAMES).with(Delegation::FILES);
-                    let all = all.with(SEARCH_DELEGATION);
+                    let all = all.with(Delegation::SEARCH);
                     // A read delegation includes the data.
                     let keeps_data = keep.contains(Delegation::READ);
-                    let all = if keeps_data { all } else { all.with(DATA_DELEGATION) };
+                    let all = if keeps_data { all } else { all.with(Delegation::DATA) };
                     (*ino, all.without(*keep))
                 }
                 Recall::Name { directory, .. } => (*directory, Delegation::READ),
@@ -702,15 +700,15 @@ impl Caching {
             && namespace.writer(ino).is_none()
             && !namespace.is_snap_dir(ino)
             && !self.queue.is_changing_itself(ino)
-            && !self.queue.recalls.is_recalled(session, ino, SEARCH_DELEGATION)
+            && !self.queue.recalls.is_recalled(session, ino, Delegation::SEARCH)
             && !self.reaping.denies_delegation(namespace, ino);
-        if !may_search || !self.delegations.grant(session, ino, SEARCH_DELEGATION) {
+        if !may_search || !self.delegations.grant(session, ino, Delegation::SEARCH) {
             return self.grant(namespace, session, ino, delegation);
         }
 
         let exact = self.grant(namespace, session, ino, delegation);
         let delegation = exact.map_or(Delegation::NONE, |grant| grant.delegation);
-        Some(Grant { ino, delegation: delegation.with(SEARCH_DELEGATION) })
+        Some(Grant { ino, delegation: delegation.with(Delegation::SEARCH) })
     }
 
     /// Answers `Query::Files`. A session with a pending recall gets nothing, because its
@@ -819,7 +817,7 @@ impl Caching {
     /// Grants the delegation on an open file's data, if a pending recall has offered it. The
     /// session must still hold a delegation, so that no change to the data can have been admitted.
     fn grant_data(&mut self, session: SessionId, ino: InodeId) -> Option<Grant> {
-        let (recalls, delegation) = (&self.queue.recalls, DATA_DELEGATION);
+        let (recalls, delegation) = (&self.queue.recalls, Delegation::DATA);
         (recalls.contains(session, &Recall::Inode { ino, keep: delegation })
             && !recalls.is_recalled(session, ino, delegation)
             && self.delegations.held(session, ino).intersects(Delegation::READ.with(delegation))
@@ -860,7 +858,7 @@ impl Caching {
         // entries, and the reply contains the attributes.
         for directory in lock_set::directories(op) {
             let held = self.delegations.held(session, directory);
-            let held = held.without(Delegation::FILES.with(SEARCH_DELEGATION));
+            let held = held.without(Delegation::FILES.with(Delegation::SEARCH));
             grants.extend(self.grant_with_attributes(namespace, session, directory, held));
         }
         let replied_ino = match replied {

@@ -11,11 +11,10 @@
 
 use std::collections::BTreeMap;
 
-use dfs_proto::internal::delegation_costs;
-use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
 use dfs_proto::wire::activity::DirectoryActivity;
+use dfs_proto::{delegation_costs, limits};
 
 use crate::namespace::Namespace;
 use crate::node::leader::hot_inodes::HotInodes;

@@ -19,8 +19,8 @@ use std::time::Duration;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Cookie, Delegation, InodeId, SessionId};
-use dfs_proto::wire::file_page::FilePage;
 use dfs_proto::wire::message::Recall;
+use dfs_proto::wire::namespace::FilePage;
 
 use super::delegations::DelegationTable;
 use super::lock_set::LockSet;

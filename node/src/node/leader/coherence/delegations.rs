@@ -1,6 +1,6 @@
 //! The table of read delegations (`READ` for attributes and data, `NAMES` for a directory's
 //! entries, `FILES` for its [small files](super::covered_files), `DATA_DELEGATION` for data alone,
-//! `SEARCH_DELEGATION` for a directory's permissions), by inode and session. Write delegations are
+//! `Delegation::SEARCH` for a directory's permissions), by inode and session. Write delegations are
 //! recorded in the namespace instead.
 //!
 //! The table is not replicated, so after a leader change each session must *reclaim* its

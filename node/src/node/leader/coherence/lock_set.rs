@@ -8,8 +8,6 @@ use dfs_proto::limits;
 use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
-use dfs_proto::wire::internal::DATA_DELEGATION;
-use dfs_proto::wire::internal::search::SEARCH_DELEGATION;
 use dfs_proto::wire::message::Recall;
 use dfs_proto::wire::namespace::{Fork, Op, Query, RemoveTree, RenameMode, WriteIf};
 use dfs_proto::wire::quota::SetQuota;
@@ -26,7 +24,7 @@ pub type EntryKey = (InodeId, Name);
 pub struct LockSet {
     /// Inodes that the operation changes, and the delegations that other sessions may keep on each.
     /// `Delegation::NAMES` lets them keep a directory's cached entries, but not its attributes.
-    /// `DATA_DELEGATION` does the same for a file's data, and `SEARCH_DELEGATION` for permissions.
+    /// `Delegation::DATA` does the same for a file's data, and `Delegation::SEARCH` for permissions.
     pub changes: Vec<(InodeId, Delegation)>,
     /// Inodes whose current state the operation reads.
     pub reads: Vec<InodeId>,
@@ -86,7 +84,7 @@ pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
     let child = |parent: &InodeId, name: &Name| namespace.child(*parent, name);
     // What others may keep if the data stays as it is, and the file loses this many links.
     let data = |ino: InodeId, unlinks: u32| match namespace.attributes(ino) {
-        Ok(file) if file.kind == FileKind::File && file.links > unlinks => DATA_DELEGATION,
+        Ok(file) if file.kind == FileKind::File && file.links > unlinks => Delegation::DATA,
         _ => Delegation::NONE,
     };
     let contents = |ino: InodeId| Delegation::NAMES.with(data(ino, 0));
@@ -195,7 +193,7 @@ impl LockSet {
     fn change_entries(&mut self, op: &Op) {
         self.names = names(op);
         for (directory, _) in self.names.clone() {
-            self.change(directory, Delegation::NAMES.with(SEARCH_DELEGATION));
+            self.change(directory, Delegation::NAMES.with(Delegation::SEARCH));
         }
     }
 
@@ -243,7 +241,7 @@ impl LockSet {
         invalidated: &BTreeSet<(SessionId, Recall)>,
         recalls: &mut Vec<(SessionId, Recall)>,
     ) {
-        let search = Delegation(retained.0 & SEARCH_DELEGATION.0);
+        let search = Delegation(retained.0 & Delegation::SEARCH.0);
         if search.contains(held.delegation) {
             return;
         }
@@ -274,11 +272,11 @@ impl LockSet {
                 recalls.push((other, Recall::Inode { ino, keep: files.with(search) }));
             }
         } else if keeps_entries
-            && held.delegation.intersects(Delegation::READ.with(SEARCH_DELEGATION))
+            && held.delegation.intersects(Delegation::READ.with(Delegation::SEARCH))
         {
             recalls.push((other, Recall::Inode { ino, keep: Delegation::NAMES.with(files) }));
         } else if !keeps_entries {
-            let keep = files.with(search).with(Delegation(retained.0 & DATA_DELEGATION.0));
+            let keep = files.with(search).with(Delegation(retained.0 & Delegation::DATA.0));
             if !keep.contains(held.delegation) {
                 recalls.push((other, Recall::Inode { ino, keep }));
             }

@@ -1,13 +1,20 @@
 //! Answers path lookups through a directory whose write delegation a silent session holds.
 //!
-//! The holder may have buffered changes, but the leader knows
-//! [which ones it cannot have](dfs_proto::wire::internal::open_paths). No delegation on the
-//! directory is granted with these answers, so nothing remains of them when the holder returns.
-//! They have the last times and link count that reached the cluster.
+//! The holder may have buffered changes, but never these:
+//!
+//! - a change of the directory's owner, mode or extended attributes, which `ls -l` reads for `..`;
+//! - its rename;
+//! - the removal or rename of a subdirectory, without that subdirectory's own write delegation.
+//!
+//! A directory that the holder has just created is exempt, because no other session has a path
+//! through it.
+//!
+//! No delegation on the directory is granted with these answers, so nothing remains of them when
+//! the holder returns. They have the last times and link count that reached the cluster.
 //!
 //! A responsive holder is recalled instead, because only it knows the directory's times.
 
-use dfs_proto::internal::SharingBug;
+use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::{InodeId, SessionId};
 
 use super::leases::Leases;

@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use dfs_proto::internal::decrement;
 use dfs_proto::limits;
+use dfs_proto::sparse_maps::decrement;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Delegation, InodeId, Name, RequestNumber, SessionId};
 use dfs_proto::wire::message::Recall;

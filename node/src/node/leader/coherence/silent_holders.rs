@@ -13,7 +13,7 @@ use std::time::Duration;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::SessionId;
-use dfs_proto::wire::internal::patience::REVOKE_AFTER;
+use dfs_proto::wire::patience::REVOKE_AFTER;
 
 use super::leases::{LEASE_EXPIRES_AFTER, Leases, Wait};
 use crate::namespace::Namespace;

@@ -1,4 +1,4 @@
-//! Decides who waits for [store claims](dfs_proto::wire::internal::store_claims).
+//! Decides who waits for [store claims](dfs_proto::wire::store_claims).
 //!
 //! A claim is like a write delegation that several sessions can hold. It is granted once nobody
 //! else caches the file, and other sessions' requests then wait for it as for a recall. Mounts of

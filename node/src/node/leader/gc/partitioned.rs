@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, SessionId};
-use dfs_proto::wire::internal::patience::REVOKE_AFTER;
+use dfs_proto::wire::patience::REVOKE_AFTER;
 
 use crate::namespace::{LastInodes, Namespace};
 use crate::node::io::Io;

@@ -2,8 +2,8 @@
 //! `user::rw-,user:1000:r--,group::r--,mask::r--`.
 
 use bytes::Bytes;
-use dfs_proto::internal::acl::{Acl, Entry, Tag, UNDEFINED_ID};
-use dfs_runtime::internal::unescape;
+use dfs_proto::posix::acl::{Acl, Entry, Tag, UNDEFINED_ID};
+use dfs_runtime::escapes::unescape;
 
 use super::accounts::{Account, Accounts};
 

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use dfs_proto::internal::acl::Acl;
+use dfs_proto::posix::acl::Acl;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL};
 use dfs_proto::types::{ByteRange, Timestamp};
 use dfs_proto::wire::namespace::NewKind;

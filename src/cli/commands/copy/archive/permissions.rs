@@ -6,7 +6,7 @@
 
 use std::rc::Rc;
 
-use dfs_proto::internal::acl::Acl;
+use dfs_proto::posix::acl::Acl;
 use dfs_proto::posix::xattr::{ACCESS_ACL, DEFAULT_ACL, XattrClass, XattrName};
 use dfs_proto::types::SET_GROUP_ID;
 use dfs_proto::wire::namespace::NewKind;

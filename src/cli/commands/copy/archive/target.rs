@@ -8,9 +8,9 @@
 use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 
-use dfs_client::internal::lookup;
+use dfs_client::blocking::queries::lookup;
 use dfs_client::{Call, Client};
-use dfs_proto::internal::acl::Acl;
+use dfs_proto::posix::acl::Acl;
 use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, Timestamp};

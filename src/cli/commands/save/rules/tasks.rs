@@ -1,8 +1,8 @@
 //! What a saver does with an order to restore or to save, and what it records in a manifest.
 
 use dfs_proto::types::ClusterId;
-use dfs_proto::wire::internal::saves::{Order, SaveId, SaveNotes, SavesState, Task};
 use dfs_proto::wire::message::StatusReport;
+use dfs_proto::wire::saves::{Order, SaveId, SaveNotes, SavesState, Task};
 
 use super::{ANCESTORS_MAX, Ancestry, Listing, Save};
 use crate::commands::save::format::{Manifest, Quality, Version};

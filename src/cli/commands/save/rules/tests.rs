@@ -1,8 +1,8 @@
 //! Histories that the rules must tell apart, although their manifests differ only slightly.
 
 use dfs_proto::types::ClusterId;
-use dfs_proto::wire::internal::saves::SaveId;
 use dfs_proto::wire::message::StatusReport;
+use dfs_proto::wire::saves::SaveId;
 
 use super::retention::{self, Keep, Verdict};
 use super::tasks::Cluster;

@@ -17,8 +17,8 @@ use dfs_proto::limits::INLINE_WRITE_BYTES_MAX;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::ROOT;
-use dfs_proto::wire::internal::saves::SavesReport;
 use dfs_proto::wire::namespace::{NewKind, Query};
+use dfs_proto::wire::saves::SavesReport;
 use dfs_test_support::random_bytes;
 
 use super::child::{created, list, listed, read};

@@ -1,7 +1,7 @@
 //! Operations after which an old save has the only copy of a file, or must not be kept. The
 //! [ledger](crate::operator::saves::ledger) checks what the savers then prune.
 
-use dfs_cli::internal::saves::{Ancestry, UNRESTORED};
+use dfs_cli::saves::{Ancestry, UNRESTORED};
 
 use super::*;
 use crate::calls::delegated_create;
