@@ -7,7 +7,8 @@
 //! - [`process`]: the command line, mounting, signals and shutdown.
 
 #![deny(unsafe_code)]
+#![warn(unreachable_pub)]
 
 pub mod fs;
-pub mod fuse;
+mod fuse;
 pub mod process;

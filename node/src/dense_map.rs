@@ -10,10 +10,10 @@ use dfs_proto::cluster::capacity::allocation;
 
 /// Identifies a defragmentation pass (see `memory.rs`), so that each table can track its progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pass(u64);
+pub(crate) struct Pass(u64);
 
 impl Pass {
-    pub fn next(self) -> Pass {
+    pub(crate) fn next(self) -> Pass {
         Pass(self.0 + 1)
     }
 }
@@ -25,7 +25,7 @@ const LEAF_MIN: usize = LEAF_MAX / 4;
 
 /// A map from `K` to `V` that iterates in key order.
 #[derive(Debug)]
-pub struct DenseMap<K, V> {
+pub(crate) struct DenseMap<K, V> {
     /// Each leaf under a lower bound of its keys. No leaf is empty.
     leaves: BTreeMap<K, Vec<(K, V)>>,
     len: usize,
@@ -39,30 +39,30 @@ impl<K, V> Default for DenseMap<K, V> {
 }
 
 impl<K: Ord + Clone, V> DenseMap<K, V> {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    pub fn contains_key(&self, key: &K) -> bool {
+    pub(crate) fn contains_key(&self, key: &K) -> bool {
         self.get(key).is_some()
     }
 
-    pub fn get(&self, key: &K) -> Option<&V> {
+    pub(crate) fn get(&self, key: &K) -> Option<&V> {
         let (_, leaf) = self.leaves.range(..=key).next_back()?;
         position(leaf, key).ok().map(|index| &leaf[index].1)
     }
 
-    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let (_, leaf) = self.leaves.range_mut(..=key).next_back()?;
         position(leaf, key).ok().map(|index| &mut leaf[index].1)
     }
 
     /// Returns the replaced value, if any. In that case the map keeps its old key.
-    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+    pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         let Some((_, leaf)) = self.leaves.range_mut(..=&key).next_back() else {
             let first = self.leaves.pop_first().map(|(_, leaf)| leaf);
             self.leaves.insert(key.clone(), first.unwrap_or_default());
@@ -81,7 +81,7 @@ impl<K: Ord + Clone, V> DenseMap<K, V> {
         None
     }
 
-    pub fn remove(&mut self, key: &K) -> Option<V> {
+    pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let mut leaves = self.leaves.range_mut(..=key);
         let (bound, leaf) = leaves.next_back()?;
         let (_, value) = leaf.remove(position(leaf, key).ok()?);
@@ -104,12 +104,12 @@ impl<K: Ord + Clone, V> DenseMap<K, V> {
         Some(value)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.leaves.values().flatten().map(|(key, value)| (key, value))
     }
 
     /// The items after `after`; all items if it is `None`.
-    pub fn after(&self, after: Option<K>) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
+    pub(crate) fn after(&self, after: Option<K>) -> impl Iterator<Item = (&K, &V)> + use<'_, K, V> {
         let first = after.as_ref().and_then(|after| {
             let (_, leaf) = self.leaves.range(..=after).next_back()?;
             Some(&leaf[count_up_to(leaf, after)..])
@@ -122,7 +122,7 @@ impl<K: Ord + Clone, V> DenseMap<K, V> {
     }
 
     /// The items with `after < key <= last`.
-    pub fn between(&self, after: K, last: K) -> impl DoubleEndedIterator<Item = (&K, &V)> {
+    pub(crate) fn between(&self, after: K, last: K) -> impl DoubleEndedIterator<Item = (&K, &V)> {
         let last = last.max(after.clone());
         let first = self.leaves.range(..=&after).next_back();
         let start = first.map_or(Unbounded, |(bound, _)| Included(bound));
@@ -135,7 +135,11 @@ impl<K: Ord + Clone, V> DenseMap<K, V> {
 
     /// Reallocates the next leaf, and lets `relocate` reallocate what its items own. It must not
     /// change the order of keys. Returns false once the pass has covered all leaves.
-    pub fn defragment(&mut self, pass: Pass, mut relocate: impl FnMut(&mut K, &mut V)) -> bool {
+    pub(crate) fn defragment(
+        &mut self,
+        pass: Pass,
+        mut relocate: impl FnMut(&mut K, &mut V),
+    ) -> bool {
         self.cursor.step(pass, |after| {
             let start = after.map_or(Unbounded, Excluded);
             let bound = self.leaves.range((start, Unbounded)).next()?.0.clone();
@@ -153,7 +157,7 @@ impl<K: Ord + Clone, V> DenseMap<K, V> {
 
 /// A table's position in a defragmentation pass.
 #[derive(Debug)]
-pub struct Cursor<K> {
+pub(crate) struct Cursor<K> {
     finished: Pass,
     after: Option<K>,
 }
@@ -167,7 +171,7 @@ impl<K> Default for Cursor<K> {
 impl<K> Cursor<K> {
     /// Unless the pass is finished, calls `step` with the position. `step` returns the new
     /// position, or `None` at the end of the table. Returns whether the pass continues.
-    pub fn step(&mut self, pass: Pass, step: impl FnOnce(Option<K>) -> Option<K>) -> bool {
+    pub(crate) fn step(&mut self, pass: Pass, step: impl FnOnce(Option<K>) -> Option<K>) -> bool {
         if self.finished != pass {
             self.after = step(self.after.take());
             if self.after.is_none() {
@@ -207,7 +211,7 @@ fn reserve<T>(items: &mut Vec<T>, more: usize) {
 
 /// Frees unused capacity. One spare item remains, so that alternating insertions and removals do
 /// not reallocate.
-pub fn trim<T>(items: &mut Vec<T>) {
+pub(crate) fn trim<T>(items: &mut Vec<T>) {
     items.shrink_to(capacity_for::<T>(items.len() + 1));
 }
 

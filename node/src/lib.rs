@@ -4,6 +4,7 @@
 //! combines [`raft`] (consensus), [`namespace`] (replicated metadata), [`chunk`] (file data) and
 //! [`repair`] (re-replication).
 #![deny(unsafe_code)]
+#![warn(unreachable_pub)]
 
 pub mod args;
 pub mod chunk;
@@ -18,8 +19,8 @@ pub mod node;
 #[expect(unsafe_code, reason = "system calls")]
 mod prefault;
 pub mod raft;
-pub mod repair;
-pub mod save_tasks;
+mod repair;
+mod save_tasks;
 mod web_pages;
 
 use dfs_workspace_hack as _;

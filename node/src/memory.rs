@@ -26,7 +26,7 @@ const SLICE: Duration = Duration::from_millis(2);
 
 /// Memory use of the process, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct MemoryUsage {
+pub(crate) struct MemoryUsage {
     pub resident: u64,
     /// Used by chunks and metadata.
     pub used: u64,
@@ -34,7 +34,7 @@ pub struct MemoryUsage {
 
 /// Decides when to purge and when to defragment.
 #[derive(Debug, Default)]
-pub struct MemoryPolicy {
+pub(crate) struct MemoryPolicy {
     /// The value of `--memory`; 0 for no limit.
     limit: u64,
     next_purge: Time,
@@ -54,7 +54,7 @@ pub struct MemoryPolicy {
 }
 
 impl MemoryPolicy {
-    pub fn new(limit: u64) -> Self {
+    pub(crate) fn new(limit: u64) -> Self {
         MemoryPolicy { limit, ..MemoryPolicy::default() }
     }
 
@@ -63,7 +63,11 @@ impl MemoryPolicy {
     }
 
     /// Called with each measurement. Returns whether to purge and call [`Self::on_purged`].
-    pub fn is_purge_due(&mut self, now: Time, MemoryUsage { resident, used }: MemoryUsage) -> bool {
+    pub(crate) fn is_purge_due(
+        &mut self,
+        now: Time,
+        MemoryUsage { resident, used }: MemoryUsage,
+    ) -> bool {
         let significant = significant_part(self.limit);
         self.resident_min = self.resident_min.min(resident);
         (self.used_min, self.used_max) = (self.used_min.min(used), self.used_max.max(used));
@@ -82,7 +86,7 @@ impl MemoryPolicy {
     }
 
     /// `resident`: the resident size after the purge.
-    pub fn on_purged(&mut self, now: Time, resident: u64) {
+    pub(crate) fn on_purged(&mut self, now: Time, resident: u64) {
         (self.resident_after_purge, self.next_purge) = (resident, now + PURGE_INTERVAL);
         // Another pass cannot help a node that has stayed above its limit since the last one.
         let has_grown = resident > self.resident_min + significant_part(self.limit);
@@ -92,7 +96,7 @@ impl MemoryPolicy {
     }
 
     /// Called when a whole namespace is freed. Its replacement hides that in the memory in use.
-    pub fn on_namespace_freed(&mut self, now: Time) {
+    pub(crate) fn on_namespace_freed(&mut self, now: Time) {
         (self.grew_at, self.used_max) = (now, u64::MAX);
     }
 
@@ -102,13 +106,13 @@ impl MemoryPolicy {
         }
     }
 
-    pub fn is_defragmenting(&self) -> bool {
+    pub(crate) fn is_defragmenting(&self) -> bool {
         self.pass_began.is_some()
     }
 
     /// Continues the current pass, if any. Returns whether the pass has just ended, which calls for
     /// a purge.
-    pub fn defragment(&mut self, now: Time, node: &mut Node) -> bool {
+    pub(crate) fn defragment(&mut self, now: Time, node: &mut Node) -> bool {
         if !self.is_defragmenting() {
             return false;
         }

@@ -36,7 +36,7 @@ const MESSAGES_IDLE_MAX: usize = 200;
 
 /// Decides when to prefault, and owns the buffers filled so far.
 #[derive(Debug, Default)]
-pub struct Prefaulter {
+pub(crate) struct Prefaulter {
     /// Prefaulting never raises the resident size above this.
     limit: u64,
     /// Peak resident size.
@@ -54,7 +54,7 @@ pub struct Prefaulter {
 
 impl Prefaulter {
     /// `memory` is the value of `--memory`.
-    pub fn new(now: Time, memory: u64) -> Self {
+    pub(crate) fn new(now: Time, memory: u64) -> Self {
         Prefaulter {
             limit: memory - memory / HEADROOM_SHARE,
             check_at: now + IDLE_CHECK_INTERVAL,
@@ -66,7 +66,7 @@ impl Prefaulter {
     /// Called in each event loop iteration with the number of messages received. Returns whether to
     /// call [`Self::fill_buffer`]. `has_free_memory` reports whether most of the machine's memory
     /// is free.
-    pub fn is_due(
+    pub(crate) fn is_due(
         &mut self,
         now: Time,
         messages: usize,
@@ -101,12 +101,12 @@ impl Prefaulter {
     }
 
     /// Called after the node has returned its free memory, which is no sign of memory pressure.
-    pub fn on_purged(&mut self) {
+    pub(crate) fn on_purged(&mut self) {
         self.resident_peak = 0;
     }
 
     /// Fills one buffer, and uses `clock` to measure how long that took.
-    pub fn fill_buffer(&mut self, now: Time, clock: impl FnOnce() -> Time) {
+    pub(crate) fn fill_buffer(&mut self, now: Time, clock: impl FnOnce() -> Time) {
         let mut buffer = std::hint::black_box(vec![1; BUFFER_BYTES]);
         mark_reclaimable(&mut buffer);
         self.buffers.push(buffer);
@@ -115,12 +115,12 @@ impl Prefaulter {
     }
 
     /// When the next buffer is due. Idle checks need no deadline, because heartbeats wake the loop.
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         if self.is_active { self.next } else { Time::NEVER }
     }
 }
 
-pub fn page_size() -> usize {
+pub(crate) fn page_size() -> usize {
     sysconf(SysconfVar::PAGE_SIZE).ok().flatten().expect("Linux reports its page size") as usize
 }
 

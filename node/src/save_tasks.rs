@@ -70,7 +70,7 @@ struct Running {
 }
 
 impl SaveTasks {
-    pub fn new(options: &SaveOptions, address: Address) -> Result<Self, String> {
+    pub(crate) fn new(options: &SaveOptions, address: Address) -> Result<Self, String> {
         let program = find_program()?;
         let directory = std::path::absolute(&options.directory).map_err(|it| it.to_string())?;
         let keep = options.keep;
@@ -78,7 +78,7 @@ impl SaveTasks {
     }
 
     /// Starts a due task, or checks the running one. Returns when to call this again.
-    pub fn advance(&mut self, now: Time, node: &mut Node, net: &mut Net) -> Time {
+    pub(crate) fn advance(&mut self, now: Time, node: &mut Node, net: &mut Net) -> Time {
         let order = node.saver.as_mut().and_then(|saver| saver.poll_task(now));
         let members = node.map().members.iter().map(|member| &member.address);
         let due = order.map(|order| (order, known_hosts(net, &Vec::from_iter(members))));

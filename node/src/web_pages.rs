@@ -13,7 +13,7 @@ use dfs_runtime::net::Net;
 use crate::node::Node;
 
 /// The state needed to serve an HTTP request.
-pub struct Pages<'a> {
+pub(crate) struct Pages<'a> {
     pub node: &'a mut Node,
     pub net: &'a Net,
     pub now: Time,

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use dfs_proto::status::Status;
 use dfs_runtime::net::unreachable::unreachable_nodes;
 
-pub use dfs_runtime::options::error_text;
+pub(crate) use dfs_runtime::options::error_text;
 
 use crate::names::printable;
 
@@ -119,7 +119,7 @@ impl fmt::Display for Failure {
 }
 
 /// Joins the first few names for a message: `a, b, c, d, e, and 3 more`.
-pub fn short_list(names: &[String]) -> String {
+pub(crate) fn short_list(names: &[String]) -> String {
     let shown = names.iter().take(NAMES_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(NAMES_MAX) {
         0 => shown,
@@ -128,7 +128,7 @@ pub fn short_list(names: &[String]) -> String {
 }
 
 /// Names the nodes that this command could not connect to, if any.
-pub fn network_advice() -> Option<String> {
+pub(crate) fn network_advice() -> Option<String> {
     unreachable_nodes().map(|nodes| format!("{nodes}; see `dfs status` and `dfs doctor`"))
 }
 

@@ -49,7 +49,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const REPEATED_SIGNAL_AFTER: Duration = Duration::from_secs(1);
 
 /// Makes Ctrl-C cancel the running command instead of killing the process.
-pub fn catch_ctrl_c() -> io::Result<()> {
+pub(crate) fn catch_ctrl_c() -> io::Result<()> {
     install_handler(|signal| signal == SIGINT || on_termination_signal(signal))
 }
 
@@ -57,7 +57,7 @@ pub fn catch_ctrl_c() -> io::Result<()> {
 /// [`raise_deferred_signal`] kills the process. A second signal after [`REPEATED_SIGNAL_AFTER`]
 /// kills it immediately. If [`catch_ctrl_c`] was called earlier, Ctrl-C still cancels only the
 /// command.
-pub fn defer_exit() -> io::Result<()> {
+pub(crate) fn defer_exit() -> io::Result<()> {
     *NEEDS_CLEANUP.lock().unwrap_or_else(PoisonError::into_inner) = true;
     install_handler(on_termination_signal)
 }
@@ -87,11 +87,11 @@ fn on_termination_signal(signal: i32) -> bool {
 
 /// Guard that forwards signals to a child process. Drop it as soon as the child has been reaped,
 /// because the PID can be reused.
-pub struct SignalForwarding(());
+pub(crate) struct SignalForwarding(());
 
 /// Forwards termination signals to `child`, including one that is already pending. Requires an
 /// earlier call to [`defer_exit`].
-pub fn forward_signals(child: u32) -> SignalForwarding {
+pub(crate) fn forward_signals(child: u32) -> SignalForwarding {
     let _handler_lock = NEEDS_CLEANUP.lock().unwrap_or_else(PoisonError::into_inner);
     FORWARD_TO.store(child as i32, Ordering::Relaxed);
     if let signal @ 1.. = DEFERRED_SIGNAL.swap(0, Ordering::Relaxed) {
@@ -119,13 +119,13 @@ fn send_signal(pid: i32, signal: i32) {
 }
 
 /// Whether a deferred signal is about to kill the process.
-pub fn has_deferred_signal() -> bool {
+pub(crate) fn has_deferred_signal() -> bool {
     DEFERRED_SIGNAL.load(Ordering::Relaxed) != 0
 }
 
 /// Re-raises the deferred signal, if any. The process must die from the signal rather than exit, or
 /// a calling shell script would continue after Ctrl-C.
-pub fn raise_deferred_signal() {
+pub(crate) fn raise_deferred_signal() {
     if let signal @ 1.. = DEFERRED_SIGNAL.load(Ordering::Relaxed) {
         let _ = low_level::emulate_default_handler(signal);
     }
@@ -150,12 +150,12 @@ fn install_handler(should_cancel: fn(i32) -> bool) -> io::Result<()> {
 }
 
 /// Registers the client whose calls Ctrl-C cancels.
-pub fn set_client(client: &Arc<Client>) {
+pub(crate) fn set_client(client: &Arc<Client>) {
     *CLIENT.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(client);
 }
 
 /// Cancels the registered client's pending calls in all threads.
-pub fn cancel_calls() {
+pub(crate) fn cancel_calls() {
     let client = CLIENT.lock().unwrap_or_else(PoisonError::into_inner).upgrade();
     if let Some(client) = client {
         client.interrupt();
@@ -163,23 +163,23 @@ pub fn cancel_calls() {
 }
 
 /// Resets the per-command state. The shell calls this before each prompt and each command.
-pub fn begin_command() {
+pub(crate) fn begin_command() {
     *NEEDS_CLEANUP.lock().unwrap_or_else(PoisonError::into_inner) = false;
     CANCELED.store(false, Ordering::Relaxed);
 }
 
 /// Fails if a signal has canceled the command.
-pub fn check() -> Result<(), Status> {
+pub(crate) fn check() -> Result<(), Status> {
     if CANCELED.load(Ordering::Relaxed) { Err(Status::Interrupted) } else { Ok(()) }
 }
 
 /// Like [`check`], for I/O code. Avoids `ErrorKind::Interrupted`, which callers would retry.
-pub fn check_io() -> io::Result<()> {
+pub(crate) fn check_io() -> io::Result<()> {
     check().map_err(io::Error::other)
 }
 
 /// Sleeps for `duration`, or fails early if the command is canceled.
-pub fn pause(duration: Duration) -> Result<(), Failure> {
+pub(crate) fn pause(duration: Duration) -> Result<(), Failure> {
     let end = Instant::now() + duration;
     loop {
         check().map_err(|_| Failure::Interrupted)?;
@@ -192,7 +192,7 @@ pub fn pause(duration: Duration) -> Result<(), Failure> {
 }
 
 /// Waits for one of `events` on the file, or fails if the command is canceled.
-pub fn await_file(file: &File, events: PollFlags) -> io::Result<()> {
+pub(crate) fn await_file(file: &File, events: PollFlags) -> io::Result<()> {
     let timeout = PollTimeout::try_from(CHECK_INTERVAL).unwrap_or(PollTimeout::ZERO);
     loop {
         check_io()?;
@@ -205,7 +205,7 @@ pub fn await_file(file: &File, events: PollFlags) -> io::Result<()> {
 }
 
 /// Opens a FIFO for non-blocking writes. Waits interruptibly for a reader.
-pub fn open_pipe(path: &Path) -> io::Result<File> {
+pub(crate) fn open_pipe(path: &Path) -> io::Result<File> {
     loop {
         check_io()?;
         match OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path) {
@@ -219,11 +219,11 @@ pub fn open_pipe(path: &Path) -> io::Result<File> {
 }
 
 /// A local file or pipe whose reads can be interrupted by Ctrl-C.
-pub struct Input(File);
+pub(crate) struct Input(File);
 
 impl Input {
     /// Opens the file; `-` is standard input.
-    pub fn open(path: &Path) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         if path != Path::new("-") {
             // Opening a FIFO normally blocks until it has a writer. Defer that wait to `read`,
             // where it is interruptible.
@@ -235,7 +235,7 @@ impl Input {
     }
 
     /// Returns a second handle and the metadata, if the input is a regular file.
-    pub fn regular_file(&self) -> io::Result<Option<(File, Metadata)>> {
+    pub(crate) fn regular_file(&self) -> io::Result<Option<(File, Metadata)>> {
         let metadata = self.0.metadata()?;
         Ok(if metadata.is_file() { Some((self.0.try_clone()?, metadata)) } else { None })
     }

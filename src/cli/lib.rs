@@ -2,6 +2,7 @@
 //!
 //! Only results go to stdout. The exit code is 0 on success, 1 on failure (with one line on stderr)
 //! and 2 for a usage error. `dfs diff` follows diff(1): 1 for differences, 2 on failure.
+#![warn(unreachable_pub)]
 
 mod args;
 mod bench;

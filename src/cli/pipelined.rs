@@ -20,7 +20,7 @@ const BURST_BYTES: usize = limits::WRITE_CHUNKS_MAX * limits::CHUNK_BYTES_MAX;
 
 /// Whether Ctrl-C cancels the calls not yet submitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum CtrlC {
+pub(crate) enum CtrlC {
     Cancels,
     /// For cleanup that must run after Ctrl-C.
     Ignored,
@@ -28,7 +28,7 @@ pub enum CtrlC {
 
 /// Yields the replies in call order. Dropping it waits for the calls in flight, so that none takes
 /// effect later.
-pub struct Pipelined<'a, T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> {
+pub(crate) struct Pipelined<'a, T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> {
     client: &'a Client,
     ctrl_c: CtrlC,
     calls: I,
@@ -40,7 +40,7 @@ pub struct Pipelined<'a, T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>
 
 /// Pipelines `calls`. Each item consists of a tag that is returned with the reply, the number of
 /// bytes that the call sends or fetches, and the call.
-pub fn pipelined<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>>(
+pub(crate) fn pipelined<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>>(
     client: &Client,
     ctrl_c: CtrlC,
     calls: I,
@@ -50,7 +50,7 @@ pub fn pipelined<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>>(
 
 /// Reads ahead in `writes`, and yields those of whole slots in bursts. Only concurrent writes share
 /// a commit, so a source that is slower than the network would otherwise need one for each.
-pub fn in_bursts<T, C>(
+pub(crate) fn in_bursts<T, C>(
     writes: impl Iterator<Item = (T, usize, C)>,
 ) -> impl Iterator<Item = (T, usize, C)> {
     let mut writes = writes.fuse();

@@ -9,7 +9,7 @@ use crate::names::printable;
 
 /// Returns whether to continue. Asks only if standard input and standard error are terminals, so
 /// that scripts never wait for an answer. EOF means no.
-pub fn confirm(warning: &str) -> Result<bool, Failure> {
+pub(crate) fn confirm(warning: &str) -> Result<bool, Failure> {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         return Ok(true);
     }

@@ -13,7 +13,7 @@ use crate::output::format::size_text;
 use crate::store::{Store, TreePath};
 
 /// Rounds up, as `df` does.
-pub fn percent_used(space: &Space) -> u128 {
+pub(crate) fn percent_used(space: &Space) -> u128 {
     match space.capacity {
         0 => 0,
         capacity => (u128::from(space.used) * 100).div_ceil(capacity.into()),
@@ -21,7 +21,7 @@ pub fn percent_used(space: &Space) -> u128 {
 }
 
 /// Describes the usage of the cluster's space and metadata memory in one line.
-pub fn summary(report: &StatusReport) -> String {
+pub(crate) fn summary(report: &StatusReport) -> String {
     let limit = metadata_limit(report).map(|limit| format!(" of {}", size_text(limit)));
     format!(
         "{} of {} used, metadata {}{}",
@@ -34,7 +34,7 @@ pub fn summary(report: &StatusReport) -> String {
 
 /// Explains why the cluster is full. A request is refused before either resource is completely
 /// used, so this names the fuller one.
-pub fn in_cluster(client: &Client) -> Option<String> {
+pub(crate) fn in_cluster(client: &Client) -> Option<String> {
     let report = client.status().ok()?;
     // A failed upload may have been deleted already, leaving both resources nearly empty.
     let advice = if percent_of_metadata(&report) > percent_used(&report.space).max(50) {
@@ -46,7 +46,7 @@ pub fn in_cluster(client: &Client) -> Option<String> {
 }
 
 /// Explains why the directory's quota refused a change that adds this many entries.
-pub fn in_quota(client: &Client, directory: InodeId, entries: u64) -> Option<String> {
+pub(crate) fn in_quota(client: &Client, directory: InodeId, entries: u64) -> Option<String> {
     let QueryReply::Quota(Some(quota)) = client.query(Query::Quota(directory)).ok()? else {
         return None;
     };
@@ -71,14 +71,14 @@ pub fn in_quota(client: &Client, directory: InodeId, entries: u64) -> Option<Str
 }
 
 /// Adds the exhausted resource to a failure that is due to a full cluster.
-pub fn name_resource(store: &Store, failure: Failure) -> Failure {
+pub(crate) fn name_resource(store: &Store, failure: Failure) -> Failure {
     let Failure::NoSpace(what) = &failure else { return failure };
     Failure::explained(what, Status::NoSpace, in_cluster(store.client()).as_deref())
 }
 
 /// Adds the exceeded limit to a failure that is due to the quota at `target`, which need not exist.
 /// `entries` returns how many entries were to be added there.
-pub fn name_limit(
+pub(crate) fn name_limit(
     store: &Store,
     failure: Failure,
     target: &TreePath,

@@ -2,6 +2,7 @@
 //! directories, and opens a [`File`] for random access. Errors convert to [`std::io::Error`].
 //! [`FileSystem`] wraps a client in the interface of [`std::fs`].
 #![deny(unsafe_code)]
+#![warn(unreachable_pub)]
 
 pub mod blocking;
 pub mod calls;

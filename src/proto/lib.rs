@@ -2,6 +2,7 @@
 //!
 //! This crate does no I/O and reads no clock, so all of it runs in the deterministic simulation.
 #![forbid(unsafe_code)]
+#![warn(unreachable_pub)]
 
 pub mod activity;
 pub mod address;

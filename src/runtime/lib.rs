@@ -1,6 +1,7 @@
 //! The operating system layer shared by all dfs programs: sockets, encryption, clocks, HTTP,
 //! cluster discovery and command-line options.
 #![deny(unsafe_code)]
+#![warn(unreachable_pub)]
 
 pub mod cgroup;
 pub mod clock;

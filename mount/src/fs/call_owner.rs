@@ -25,7 +25,7 @@ pub(super) enum CallOwner {
 
 impl CallOwner {
     /// The token for the client, whose interface takes only a number.
-    pub fn token(self) -> u64 {
+    pub(crate) fn token(self) -> u64 {
         let (kind, number) = match self {
             CallOwner::Translator { id } => (0, id),
             CallOwner::Process { token } => (1, token),
@@ -41,7 +41,7 @@ impl CallOwner {
         kind << NUMBER_BITS | number
     }
 
-    pub fn of(token: u64) -> Self {
+    pub(crate) fn of(token: u64) -> Self {
         let number = token % (1 << NUMBER_BITS);
         match token >> NUMBER_BITS {
             0 => CallOwner::Translator { id: number },

@@ -47,14 +47,14 @@ struct Recovery {
 }
 
 impl FailedWrites {
-    pub fn on_crash(&mut self, last_inherited: Option<Handle>) {
+    pub(crate) fn on_crash(&mut self, last_inherited: Option<Handle>) {
         let threads = BTreeSet::new();
         self.recovery =
             last_inherited.map(|last_inherited| Recovery { until: None, last_inherited, threads });
     }
 
     /// Observes a request, and returns whether it may be the kernel's reaction to a crash.
-    pub fn is_in_doubt(&mut self, now: Time, thread: u32, request: &Request) -> bool {
+    pub(crate) fn is_in_doubt(&mut self, now: Time, thread: u32, request: &Request) -> bool {
         self.recovery.take_if(|it| *it.until.get_or_insert(now + limits::OP_TIMEOUT) <= now);
         let Some(Recovery { last_inherited, threads, .. }) = &mut self.recovery else {
             return false;
@@ -65,7 +65,7 @@ impl FailedWrites {
     }
 
     /// Observes a request, and returns whether it is a kernel-initiated truncation.
-    pub fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         states: &mut TrackedRequests,
         state: &mut TrackedRequest,
@@ -86,7 +86,7 @@ impl FailedWrites {
         matches!(request, Request::Truncate { ino, .. } if failed == Some(*ino))
     }
 
-    pub fn on_reply(
+    pub(crate) fn on_reply(
         &mut self,
         &TrackedRequest { thread, written, .. }: &TrackedRequest,
         reply: &Reply,

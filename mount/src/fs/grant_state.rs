@@ -28,7 +28,7 @@ pub(super) struct Grant {
 }
 
 impl Grant {
-    pub fn new(reply: Reply, locked: InodeId, files: Vec<InodeId>) -> Self {
+    pub(crate) fn new(reply: Reply, locked: InodeId, files: Vec<InodeId>) -> Self {
         Grant {
             reply,
             locked,
@@ -42,7 +42,7 @@ impl Grant {
         }
     }
 
-    pub fn is_read(&self) -> bool {
+    pub(crate) fn is_read(&self) -> bool {
         matches!(self.reply, Reply::Bytes(_))
     }
 }
@@ -61,31 +61,31 @@ pub(super) struct LockGrants {
 }
 
 impl LockGrants {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_token.is_empty()
     }
 
-    pub fn delayed_read(&self) -> Option<u64> {
+    pub(crate) fn delayed_read(&self) -> Option<u64> {
         self.by_token.iter().find_map(|(token, grant)| grant.is_read().then_some(*token))
     }
 
     /// Ends the wait of the grant that has this barrier, and returns its token.
-    pub fn take_barrier(&mut self, id: u64) -> Option<u64> {
+    pub(crate) fn take_barrier(&mut self, id: u64) -> Option<u64> {
         let mut all = self.by_token.iter_mut();
         all.find_map(|(token, grant)| grant.barrier.take_if(|it| *it == id).map(|_| *token))
     }
 
     /// Ends the grant's wait for the kernel. Returns whether it was waiting.
-    pub fn take_barrier_of(&mut self, token: u64) -> bool {
+    pub(crate) fn take_barrier_of(&mut self, token: u64) -> bool {
         self.by_token.get_mut(&token).is_some_and(|grant| grant.barrier.take().is_some())
     }
 
-    pub fn on_session_lost(&mut self) {
+    pub(crate) fn on_session_lost(&mut self) {
         (self.exclusive_directory, self.checked) = (None, None);
         self.by_token.values_mut().for_each(|grant| grant.acquisitions = None);
     }
 
-    pub fn on_recall(&mut self, ino: InodeId) {
+    pub(crate) fn on_recall(&mut self, ino: InodeId) {
         self.exclusive_directory.take_if(|directory| *directory == ino);
     }
 }

@@ -23,17 +23,17 @@ pub(super) struct LateSizes {
 }
 
 impl LateSizes {
-    pub fn add(&mut self, ino: InodeId) {
+    pub(crate) fn add(&mut self, ino: InodeId) {
         tracing::debug!(%ino, "the size may lack the writes of an unresponsive mount");
         self.files.insert(ino);
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         if self.files.is_empty() { Time::NEVER } else { self.poll_at }
     }
 
     /// The file to query now, if any.
-    pub fn take_due(&mut self, now: Time) -> Option<InodeId> {
+    pub(crate) fn take_due(&mut self, now: Time) -> Option<InodeId> {
         let mut in_turn = self.files.range((Excluded(self.polled), Unbounded)).chain(&self.files);
         let ino = *in_turn.next().filter(|_| self.poll_at <= now)?;
         (self.polled, self.poll_at) = (ino, Time::NEVER);
@@ -41,7 +41,7 @@ impl LateSizes {
     }
 
     /// Ends the query. It is repeated later if its file `is_still_late`.
-    pub fn on_reply(&mut self, now: Time, is_still_late: impl FnOnce(InodeId) -> bool) {
+    pub(crate) fn on_reply(&mut self, now: Time, is_still_late: impl FnOnce(InodeId) -> bool) {
         self.poll_at = now;
         if is_still_late(self.polled) {
             self.files.insert(self.polled);

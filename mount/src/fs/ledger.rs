@@ -38,7 +38,7 @@ pub(crate) enum Key {
 }
 
 impl Key {
-    pub const UNPLACED: Key = Key::Loss(ANYWHERE);
+    pub(crate) const UNPLACED: Key = Key::Loss(ANYWHERE);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub(crate) enum Mark {
 }
 
 impl Mark {
-    pub fn key(self) -> Key {
+    pub(crate) fn key(self) -> Key {
         match self {
             // `Record::Unflushed` may replace it, because a crash turns that into this mark.
             Mark::Sync(ino) => Key::Inode(ino),
@@ -97,7 +97,7 @@ pub(crate) struct Entry {
 
 impl Entry {
     /// Uses FNV-1a, because all releases must compute the same hash.
-    pub fn new(directory: InodeId, name: &[u8]) -> Entry {
+    pub(crate) fn new(directory: InodeId, name: &[u8]) -> Entry {
         let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
         Entry { directory, name_hash: name.iter().fold(0xcbf2_9ce4_8422_2325, step) }
     }
@@ -155,7 +155,7 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// Parses the file's contents.
-    pub fn load(bytes: &[u8]) -> Ledger {
+    pub(crate) fn load(bytes: &[u8]) -> Ledger {
         let mut ledger = Ledger::default();
         let (records, _) = bytes.as_chunks::<RECORD_BYTES>();
         for (offset, bytes) in (0..).step_by(RECORD_BYTES).zip(records) {
@@ -168,21 +168,21 @@ impl Ledger {
         ledger
     }
 
-    pub fn get(&self, key: Key) -> Option<Record> {
+    pub(crate) fn get(&self, key: Key) -> Option<Record> {
         self.records.get(&key).map(|(_, record)| *record)
     }
 
-    pub fn records(&self) -> impl Iterator<Item = Record> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = Record> {
         self.records.iter().map(|(_, (_, record))| *record)
     }
 
     /// The records of buffered changes and their links, in any order.
-    pub fn changes(&self) -> impl Iterator<Item = Record> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = Record> {
         let records = self.records.values().map(|(_, record)| *record);
         records.filter(|record| matches!(record, Record::Unflushed(_) | Record::Link(_)))
     }
 
-    pub fn insert(&mut self, record: Record) {
+    pub(crate) fn insert(&mut self, record: Record) {
         let end = (self.records.len() * RECORD_BYTES) as u64;
         let offset = match self.records.entry(record.key()) {
             Occupied(old) if old.get().1 == record => return,
@@ -192,7 +192,7 @@ impl Ledger {
         self.writes.push_back((offset, record.encode()));
     }
 
-    pub fn remove(&mut self, key: Key) {
+    pub(crate) fn remove(&mut self, key: Key) {
         if let Some((offset, _)) = self.records.remove(&key) {
             self.free_offsets.push(offset);
             self.writes.push_back((offset, [0; RECORD_BYTES]));
@@ -200,15 +200,16 @@ impl Ledger {
     }
 
     /// The next change to the file, with its offset. Changes must be written in order.
-    pub fn poll_write(&mut self) -> Option<(u64, [u8; RECORD_BYTES])> {
+    pub(crate) fn poll_write(&mut self) -> Option<(u64, [u8; RECORD_BYTES])> {
         self.writes.pop_front()
     }
 }
 
 impl Record {
-    pub const UNPLACED: Record = Record::Loss { scope: ANYWHERE, is_reported_outside: false };
+    pub(crate) const UNPLACED: Record =
+        Record::Loss { scope: ANYWHERE, is_reported_outside: false };
 
-    pub fn key(&self) -> Key {
+    pub(crate) fn key(&self) -> Key {
         match *self {
             Record::Session { token, .. } => Key::Session(SessionToken::from(token).session()),
             Record::Handle(open) => Key::Handle(open.handle),
@@ -221,7 +222,7 @@ impl Record {
     }
 
     /// Whether a successor that inherits this record has a loss to report for the whole mount.
-    pub fn fails_sync_of_root(&self) -> bool {
+    pub(crate) fn fails_sync_of_root(&self) -> bool {
         matches!(self, Record::Unflushed(_) | Record::Loss { .. } | Record::Mark(Mark::Sync(ROOT)))
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
-    pub fn on_request(&mut self, token: u64, request: &Request) {
+    pub(crate) fn on_request(&mut self, token: u64, request: &Request) {
         let counts = !std::mem::take(&mut self.ignores_next);
         match *request {
             Request::Open { ino, mode } if mode.read && counts => {
@@ -55,7 +55,7 @@ impl Readers {
         }
     }
 
-    pub fn on_reply(&mut self, core: &mut MountCore, now: Time, token: u64, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, core: &mut MountCore, now: Time, token: u64, reply: &Reply) {
         match (self.awaited.remove(&token), reply) {
             (Some(Some(ino)), Reply::Opened(handle)) => {
                 self.add(ino, *handle);
@@ -69,13 +69,13 @@ impl Readers {
         }
     }
 
-    pub fn add(&mut self, ino: InodeId, handle: Handle) {
+    pub(crate) fn add(&mut self, ino: InodeId, handle: Handle) {
         self.files.insert(handle, ino);
         self.handles.insert((ino, handle));
     }
 
     /// Needs no deadline of its own, because the session is renewed every second.
-    pub fn sweep_if_due(&mut self, core: &mut MountCore, now: Time) {
+    pub(crate) fn sweep_if_due(&mut self, core: &mut MountCore, now: Time) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.handles.clone().into_iter().for_each(|(ino, _)| self.note(core, now, ino));

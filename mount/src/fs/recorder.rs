@@ -37,11 +37,11 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(ledger: Ledger) -> Self {
+    pub(crate) fn new(ledger: Ledger) -> Self {
         Recorder { ledger, ..Recorder::default() }
     }
 
-    pub fn on_request(&mut self, token: u64, request: &Request) {
+    pub(crate) fn on_request(&mut self, token: u64, request: &Request) {
         match *request {
             Request::ReleaseDirectory { handle } => self.outdated.push(Key::Handle(handle)),
             // These may have to wait for writebacks.
@@ -61,7 +61,7 @@ impl Recorder {
         }
     }
 
-    pub fn on_reply(&mut self, now: Time, token: u64, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, now: Time, token: u64, reply: &Reply) {
         if self.cached_until < now + CACHE_TIME_MAX {
             // Round up, so that few replies cost a write.
             self.cached_until = now + CACHE_TIME_MAX + limits::REPLY_PROCESSING_MAX;
@@ -77,12 +77,12 @@ impl Recorder {
     }
 
     /// Makes the next update check all records of links, buffered changes and locks.
-    pub fn sweep_now(&mut self) {
+    pub(crate) fn sweep_now(&mut self) {
         self.next_sweep = Time::default();
     }
 
     /// Called when a new session has inherited the handles, and may have fenced some.
-    pub fn on_new_session(&mut self, token: SessionToken) {
+    pub(crate) fn on_new_session(&mut self, token: SessionToken) {
         // A process begins another session only after the cluster has ended the last one.
         if let Some(ended) = self.session.replace(token.into()) {
             self.ledger.remove(Key::Session(SessionToken::from(ended).session()));

@@ -24,7 +24,10 @@ pub(super) struct RequestOrder {
 
 impl RequestOrder {
     /// Returns the read that a large direct read must wait for.
-    pub fn add_direct_read(&mut self, Pending { token, request, .. }: &Pending) -> Option<u64> {
+    pub(crate) fn add_direct_read(
+        &mut self,
+        Pending { token, request, .. }: &Pending,
+    ) -> Option<u64> {
         let Request::Read { ino, range, paged: false, .. } = *request else { return None };
         if range.length < LARGE_READ_BYTES
             || !self.direct_reads.entry(ino).or_default().insert(*token)
@@ -36,7 +39,7 @@ impl RequestOrder {
         self.direct_reads[&ino].iter().nth_back(share).copied()
     }
 
-    pub fn on_reply(&mut self, token: u64) {
+    pub(crate) fn on_reply(&mut self, token: u64) {
         self.direct_reads.retain(|_, reads| {
             reads.remove(&token);
             !reads.is_empty()
@@ -44,13 +47,13 @@ impl RequestOrder {
     }
 
     /// Records a signal for a held request. Returns `false` if the request is not held.
-    pub fn interrupt(&mut self, token: u64) -> bool {
+    pub(crate) fn interrupt(&mut self, token: u64) -> bool {
         let held = self.followers.values_mut().flatten().find(|it| it.token == token);
         held.map(|it| it.interrupted = true).is_some()
     }
 
     /// Gives up a held request, and returns whether it has. A close must release its locks.
-    pub fn abandon(&mut self, token: u64) -> bool {
+    pub(crate) fn abandon(&mut self, token: u64) -> bool {
         let is_it = |it: &mut Pending| it.token == token && !it.request.is_close();
         self.followers.values_mut().any(|held| held.extract_if(.., is_it).next().is_some())
     }

@@ -47,8 +47,8 @@ pub enum Privilege {
 pub(crate) struct Token(pub u64);
 
 impl Token {
-    pub const MIN: Token = Token(0);
-    pub const MAX: Token = Token(u64::MAX);
+    pub(crate) const MIN: Token = Token(0);
+    pub(crate) const MAX: Token = Token(u64::MAX);
 }
 
 /// The FUSE file handle of an open file or directory.

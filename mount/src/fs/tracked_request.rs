@@ -6,10 +6,10 @@ use dfs_proto::types::InodeId;
 use super::requests::{Context, Request};
 
 /// The state of in-flight requests, by token.
-pub type TrackedRequests = IdMap<u64, TrackedRequest>;
+pub(crate) type TrackedRequests = IdMap<u64, TrackedRequest>;
 
 #[derive(Debug, Default, PartialEq)]
-pub struct TrackedRequest {
+pub(crate) struct TrackedRequest {
     /// The requesting thread.
     pub thread: u32,
     /// The file being written. The kernel may truncate it if the write fails; see
@@ -22,7 +22,7 @@ pub struct TrackedRequest {
 
 /// A read into pages that may be mapped; see `grants.rs`.
 #[derive(Debug, PartialEq)]
-pub struct Reread {
+pub(crate) struct Reread {
     pub ino: InodeId,
     pub context: Context,
     pub request: Request,

@@ -30,7 +30,7 @@ pub(crate) struct Negotiated {
 
 impl Negotiated {
     /// Parses the reply to INIT. Fails if this release cannot serve the connection.
-    pub fn parse(reply: &[u8]) -> Result<Negotiated, String> {
+    pub(crate) fn parse(reply: &[u8]) -> Result<Negotiated, String> {
         // Fields that an older version of the protocol lacks count as zero.
         let byte = |at| reply.get(REPLY_HEADER_BYTES + at).copied().unwrap_or(0);
         let word = |at: usize| u32::from_ne_bytes(std::array::from_fn(|index| byte(at + index)));

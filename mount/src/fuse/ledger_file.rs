@@ -25,7 +25,7 @@ pub(crate) struct LedgerFile {
 }
 
 impl LedgerFile {
-    pub fn new(file: File) -> io::Result<Self> {
+    pub(crate) fn new(file: File) -> io::Result<Self> {
         let (access, fd) = (libc::PROT_READ | libc::PROT_WRITE, file.as_raw_fd());
         // SAFETY: the kernel chooses an unused address range.
         let address = unsafe {
@@ -37,7 +37,7 @@ impl LedgerFile {
         Ok(LedgerFile { file, mapping: AtomicPtr::new(address.cast()), backed_bytes: 0 })
     }
 
-    pub fn load(&self) -> io::Result<Ledger> {
+    pub(crate) fn load(&self) -> io::Result<Ledger> {
         let length = (self.file.metadata()?.len() as usize).checked_sub(HEADER_BYTES);
         let incomplete = || io::Error::other("the previous process could not record its state");
         let mut bytes = vec![0; length.ok_or_else(incomplete)?];
@@ -47,7 +47,7 @@ impl LedgerFile {
 
     /// Writes one record. A failure empties the file, so that nobody relies on it. The file must
     /// not be written after that.
-    pub fn write(&mut self, offset: u64, record: &[u8]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, offset: u64, record: &[u8]) -> io::Result<()> {
         let start = HEADER_BYTES + offset as usize;
         let end = start + record.len();
         if end > self.backed_bytes {

@@ -13,7 +13,7 @@ use crate::fuse::polling;
 
 /// Renders the metrics. `tallies` covers completed kernel requests by operation, and `running` is
 /// the number in flight.
-pub fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) -> String {
+pub(crate) fn text(fs: &Fs, tallies: &BTreeMap<&'static str, Tally>, running: usize) -> String {
     let client = fs.counters();
     let mut exposition = Exposition::default();
     dfs_runtime::version::expose_version(&mut exposition);

@@ -66,7 +66,7 @@ pub(super) struct VisitReport {
 }
 
 /// The queues of the notifier threads. Dropping it stops the threads.
-pub struct Notifier {
+pub(crate) struct Notifier {
     // The queues are bounded in practice, because `kernel_cache::invalidations` limits the number
     // of invalidations in flight.
     /// Dentry invalidations and visits, which may block on a directory lock.
@@ -240,7 +240,7 @@ impl Completion {
 impl Notifier {
     /// Starts the threads. After each invalidation they call `report` with its ID and whether the
     /// kernel knew the inode. A thread exits when `report` returns `false`.
-    pub fn start(
+    pub(crate) fn start(
         device: OwnedFd,
         report: impl Fn(u64, bool) -> bool + Clone + Send + 'static,
     ) -> io::Result<Self> {
@@ -361,7 +361,7 @@ impl Notifier {
     }
 
     /// Queues an invalidation without blocking.
-    pub fn send(&self, id: u64, invalidation: KernelInvalidation) {
+    pub(crate) fn send(&self, id: u64, invalidation: KernelInvalidation) {
         let sender = match &invalidation {
             KernelInvalidation::Entry { parent, .. } => {
                 self.removals.on_queued(id, *parent);
@@ -385,7 +385,7 @@ impl Notifier {
 /// Whether this connection's superblock still exists, mounted or detached. `None` if unknown: newer
 /// kernels reject all invalidations before the handshake and after the connection is closed or
 /// aborted.
-pub fn has_file_system(connection: &std::fs::File) -> Option<bool> {
+pub(crate) fn has_file_system(connection: &std::fs::File) -> Option<bool> {
     // The root inode lives as long as the file system.
     let root = KernelInvalidation::Attributes { ino: ROOT };
     match write(connection, &root).map_err(|error| error.raw_os_error()) {

@@ -50,7 +50,7 @@ pub(crate) struct OwnMount {
 }
 
 impl OwnMount {
-    pub fn new(point: PathBuf, device: String, connection: Weak<File>) -> io::Result<Self> {
+    pub(crate) fn new(point: PathBuf, device: String, connection: Weak<File>) -> io::Result<Self> {
         let secret = u128::from_ne_bytes(entropy::draw()?);
         let prefix = format!("{secret:-<0$x}", limits::NAME_BYTES_MAX);
         let open_prefix =

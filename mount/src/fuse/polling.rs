@@ -46,7 +46,7 @@ pub(crate) struct Poller {
 
 impl Poller {
     /// `None` if the runnable threads cannot be counted, as when LXCFS emulates `/proc/loadavg`.
-    pub fn new(device: RawFd) -> Option<Self> {
+    pub(crate) fn new(device: RawFd) -> Option<Self> {
         let loadavg = File::open("/proc/loadavg").ok()?;
         let is_from_kernel = fstatfs(&loadavg).ok()?.filesystem_type() == PROC_SUPER_MAGIC;
         let (next_cpu_check, backoff) = (Time(0), Backoff::default());
@@ -54,7 +54,7 @@ impl Poller {
     }
 
     /// Returns once a request is ready, or the reader should block for it.
-    pub fn poll(&mut self) {
+    pub(crate) fn poll(&mut self) {
         let began = clock::now();
         if self.backoff.skips() || self.usable_cpus(began) < 2 || is_readable(self.device) {
             return;

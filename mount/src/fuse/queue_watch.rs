@@ -41,7 +41,7 @@ pub(crate) struct QueueWatch {
 
 impl QueueWatch {
     /// Called by the reading thread after it has passed a request to the server.
-    pub fn on_received(&self) {
+    pub(crate) fn on_received(&self) {
         if !IS_REGISTERED.replace(true) {
             let stat = File::open("/proc/thread-self/stat");
             self.readers.lock().unwrap_or_else(PoisonError::into_inner).extend(stat);
@@ -49,17 +49,17 @@ impl QueueWatch {
         self.received.fetch_add(1, SeqCst);
     }
 
-    pub fn begin_write(&self, kind: WriteKind) {
+    pub(crate) fn begin_write(&self, kind: WriteKind) {
         self.writebacks.fetch_add(u64::from(kind == WriteKind::Mapped), SeqCst);
         self.writes.fetch_add(1, SeqCst);
     }
 
-    pub fn end_write(&self) {
+    pub(crate) fn end_write(&self) {
         self.writes.fetch_sub(1, SeqCst);
     }
 
     /// Blocks until all writes that are now in the queue have been passed to the server.
-    pub fn wait(&self, device: &File) {
+    pub(crate) fn wait(&self, device: &File) {
         let start = self.received.load(SeqCst);
         let writebacks_before = self.writebacks.load(SeqCst);
         let mut capacity = None;

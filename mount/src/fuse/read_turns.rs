@@ -45,31 +45,31 @@ struct State {
 }
 
 impl ReadTurns {
-    pub fn new(threads: usize) -> Arc<Self> {
+    pub(crate) fn new(threads: usize) -> Arc<Self> {
         let state = State { readers: threads, waiting: 0, is_paused: true, is_closed: false };
         Arc::new(ReadTurns { state: Mutex::new(state), changed: Condvar::new(), threads })
     }
 
-    pub fn set_paused(&self, is_paused: bool) {
+    pub(crate) fn set_paused(&self, is_paused: bool) {
         self.lock().is_paused = is_paused;
         self.changed.notify_all();
     }
 
     /// Whether a pause has taken effect.
-    pub fn are_all_waiting(&self) -> bool {
+    pub(crate) fn are_all_waiting(&self) -> bool {
         let state = self.lock();
         state.is_paused && state.waiting == self.threads
     }
 
     /// Keeps this thread's turn after it has submitted a request. Blocks only for a pause.
-    pub fn keep(self: &Arc<Self>) {
+    pub(crate) fn keep(self: &Arc<Self>) {
         let mut state = self.lock();
         state.readers -= 1;
         self.acquire(state);
     }
 
     /// Lets another thread read during `work`, and then waits for the next turn.
-    pub fn pass(self: &Arc<Self>, work: impl FnOnce()) {
+    pub(crate) fn pass(self: &Arc<Self>, work: impl FnOnce()) {
         self.lock().readers -= 1;
         self.changed.notify_one();
         work();

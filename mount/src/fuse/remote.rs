@@ -14,7 +14,7 @@ pub(crate) struct Remote {
 
 impl Remote {
     /// Returns `None` if the server has stopped.
-    pub fn run<T: Send + 'static>(
+    pub(crate) fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Server, Time) -> T + Send + 'static,
     ) -> Option<T> {

@@ -37,30 +37,30 @@ struct State {
 pub(super) struct RemovalWatch(Mutex<State>);
 
 impl RemovalWatch {
-    pub fn on_queued(&self, id: u64, directory: InodeId) {
+    pub(crate) fn on_queued(&self, id: u64, directory: InodeId) {
         self.state().removals.insert(id, (directory, Stage::Queued));
     }
 
     /// Called by the thread that is about to send a notification, which need not be a removal.
-    pub fn on_sending(&self, id: u64, idle_threads: usize) {
+    pub(crate) fn on_sending(&self, id: u64, idle_threads: usize) {
         let stage = Stage::Sending(own_stat());
         let mut state = self.state();
         state.removals.entry(id).and_modify(|it| it.1 = stage);
         state.is_exhausted = idle_threads == 0;
     }
 
-    pub fn on_sent(&self, id: u64) {
+    pub(crate) fn on_sent(&self, id: u64) {
         let mut state = self.state();
         state.removals.entry(id).and_modify(|it| it.1 = Stage::Sent);
         state.is_exhausted = false;
     }
 
-    pub fn on_reported(&self, id: u64) {
+    pub(crate) fn on_reported(&self, id: u64) {
         self.state().removals.remove(&id);
     }
 
     /// Blocks until each of the directory's current removals has been reported or is blocked.
-    pub fn wait(&self, directory: InodeId) {
+    pub(crate) fn wait(&self, directory: InodeId) {
         let deadline = Instant::now() + REMOVAL_MARKER_WAIT_MAX;
         let mut ids = Vec::from_iter(
             self.state().removals.iter().filter(|(_, it)| it.0 == directory).map(|(id, _)| *id),

@@ -14,7 +14,7 @@ use dfs_proto::limits;
 
 /// A semaphore that limits in-flight requests and their payload bytes.
 #[derive(Debug, Default)]
-pub struct RequestLimit {
+pub(crate) struct RequestLimit {
     used: Mutex<Used>,
     freed: Condvar,
 }
@@ -36,7 +36,7 @@ struct Used {
 
 /// One request's share of the [`RequestLimit`], released on drop.
 #[derive(Debug)]
-pub struct Permit {
+pub(crate) struct Permit {
     limit: Arc<RequestLimit>,
     requests: usize,
     bytes: usize,
@@ -48,7 +48,7 @@ pub struct Permit {
 impl Permit {
     /// Returns a permit that is exempt from the limit, for a request that may wait for later
     /// requests. If such waiters held all permits, the later requests could never be admitted.
-    pub fn unlimited(limit: &Arc<RequestLimit>) -> Self {
+    pub(crate) fn unlimited(limit: &Arc<RequestLimit>) -> Self {
         Permit { limit: limit.clone(), requests: 0, bytes: 0, is_noatime: false }
     }
 
@@ -58,7 +58,7 @@ impl Permit {
     }
 
     /// Waits until the limits allow another request with `bytes` bytes.
-    pub fn acquire(limit: &Arc<RequestLimit>, bytes: usize) -> Self {
+    pub(crate) fn acquire(limit: &Arc<RequestLimit>, bytes: usize) -> Self {
         let mut used = limit.used.lock().unwrap_or_else(PoisonError::into_inner);
         while used.requests >= limits::MOUNT_REQUESTS_MAX
             || (used.bytes > 0 && used.bytes + bytes > limits::MOUNT_WRITE_BYTES_MAX)

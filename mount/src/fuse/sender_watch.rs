@@ -27,7 +27,7 @@ pub(super) struct SenderWatch(Mutex<BTreeMap<u64, Arc<Path>>>);
 
 impl SenderWatch {
     /// Runs `send` as the sender of the notification.
-    pub fn watch<T>(&self, id: u64, send: impl FnOnce() -> T) -> T {
+    pub(crate) fn watch<T>(&self, id: u64, send: impl FnOnce() -> T) -> T {
         self.senders().insert(id, own_stat());
         let result = send();
         self.senders().remove(&id);
@@ -35,7 +35,7 @@ impl SenderWatch {
     }
 
     /// Without /proc, every thread that is sending counts as blocked.
-    pub fn is_blocked(&self, id: u64) -> bool {
+    pub(crate) fn is_blocked(&self, id: u64) -> bool {
         let Some(path) = self.senders().get(&id).cloned() else { return false };
         !File::open(path).is_ok_and(|stat| is_in_state(&stat, b'R'))
     }

@@ -79,7 +79,7 @@ const OLD_PATH_CALLS: &[libc::c_long] = cfg_select! {
 /// Whether the requesting thread is in fcntl(F_OFD_SETLKW). OFD locks are exempt from deadlock
 /// detection, because they belong to an open file that other threads can still unlock. Returns
 /// `false` if /proc does not show the system call. Sleeps until the thread has blocked.
-pub fn waits_for_ofd_lock(thread: u32) -> bool {
+pub(crate) fn waits_for_ofd_lock(thread: u32) -> bool {
     poll_for_ofd_lock(|| read(thread))
 }
 
@@ -216,7 +216,7 @@ fn is_ofd_lock(line: &str) -> bool {
 ///
 /// Also returns `false` if the /proc file is unreadable. Reading it requires root or permission to
 /// trace the thread.
-pub fn uses_mapping(thread: u32, assume_fault_if_running: bool) -> bool {
+pub(crate) fn uses_mapping(thread: u32, assume_fault_if_running: bool) -> bool {
     read(thread).is_some_and(|line| {
         line.starts_with("-1") || assume_fault_if_running && line.starts_with("running")
     })

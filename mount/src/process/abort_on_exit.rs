@@ -38,7 +38,7 @@ const NAME: &std::ffi::CStr = c"dfs-guard";
 
 /// Aborts a FUSE connection when this process exits.
 #[derive(Debug)]
-pub struct AbortOnExit {
+pub(crate) struct AbortOnExit {
     control: File,
     child: Pid,
     /// Closed when this process exits. The watchdog polls the other end.
@@ -48,7 +48,7 @@ pub struct AbortOnExit {
 impl AbortOnExit {
     /// Starts the watchdog. `connection` is the mount's minor device number. Must be called from
     /// the main thread, because the watchdog fires when the calling thread exits.
-    pub fn start(connection: u32) -> io::Result<AbortOnExit> {
+    pub(crate) fn start(connection: u32) -> io::Result<AbortOnExit> {
         let control = open_control(connection)?;
         let (exit_pipe, alive) = io::pipe()?;
         // SAFETY: the child only makes system calls, on memory that existed before the fork.
@@ -66,14 +66,14 @@ impl AbortOnExit {
     }
 
     /// Aborts the connection if it still exists. Pending and future requests fail.
-    pub fn abort(&self) {
+    pub(crate) fn abort(&self) {
         if let Err(error) = (&self.control).write(b"1") {
             tracing::debug!(%error, "the FUSE connection was already closed");
         }
     }
 
     /// Aborts the connection if it still exists, and stops the watchdog.
-    pub fn end(self) {
+    pub(crate) fn end(self) {
         self.abort();
         let _ = kill(self.child, SIGKILL);
         let _ = waitpid(self.child, None);

@@ -48,7 +48,7 @@ pub(super) struct ActiveMount {
 
 impl ActiveMount {
     /// Starts serving a mount that was taken over. After an error, it must be left to its guard.
-    pub fn resume(&self, remote: &Remote, secret: Option<SecretFile>) -> Result<(), String> {
+    pub(crate) fn resume(&self, remote: &Remote, secret: Option<SecretFile>) -> Result<(), String> {
         match self.predecessor {
             Some(Predecessor::Dead) => earlier_sessions::end(remote, secret.as_ref())
                 .map_err(|status| format!("cannot end the dead process's session: {status}"))?,
@@ -73,7 +73,7 @@ pub(super) struct Attachment<'a> {
 
 impl Attachment<'_> {
     /// Mounts or takes over. [`ActiveMount::resume`] must follow.
-    pub fn run(&self) -> Result<ActiveMount, String> {
+    pub(crate) fn run(&self) -> Result<ActiveMount, String> {
         let adopted = if self.args.replace { self.adopt()? } else { None };
         let active = adopted.map_or_else(|| self.mount(), Ok)?;
 

@@ -160,7 +160,11 @@ pub(super) fn unlink_socket(path: &Path) {
 
 impl Connection {
     /// Shares a new mount at `socket`, which must not exist.
-    pub fn create(device: &File, mut header: Header, socket: &Path) -> io::Result<Connection> {
+    pub(crate) fn create(
+        device: &File,
+        mut header: Header,
+        socket: &Path,
+    ) -> io::Result<Connection> {
         let device = device.try_clone()?;
         let state = File::from(memfd_create(c"dfs-ledger", MFdFlags::MFD_CLOEXEC)?);
         let listener = UnixListener::bind(socket).map_err(|error| {
@@ -181,24 +185,24 @@ impl Connection {
     }
 
     /// Stores changes to the header. It fits into one page, so a kill cannot tear it.
-    pub fn write_header(&self) -> io::Result<()> {
+    pub(crate) fn write_header(&self) -> io::Result<()> {
         self.state.write_all_at(&self.header.encode()?, 0)
     }
 
     /// The header as it is now. Another process may have changed it.
-    pub fn read_header(&self) -> io::Result<Header> {
+    pub(crate) fn read_header(&self) -> io::Result<Header> {
         Header::read(&self.state)
     }
 
-    pub fn fetch(socket: &Path) -> io::Result<Connection> {
+    pub(crate) fn fetch(socket: &Path) -> io::Result<Connection> {
         Connection::receive(&call(socket, FETCH, MESSAGE_TIMEOUT)?, socket)
     }
 
-    pub fn send(&self, stream: &UnixStream, sender: Predecessor) -> io::Result<()> {
+    pub(crate) fn send(&self, stream: &UnixStream, sender: Predecessor) -> io::Result<()> {
         send(stream, sender, &[&self.device, &self.listener, &self.state])
     }
 
-    pub fn receive(stream: &UnixStream, socket: &Path) -> io::Result<Connection> {
+    pub(crate) fn receive(stream: &UnixStream, socket: &Path) -> io::Result<Connection> {
         let (sender, descriptors) = receive_descriptors(stream)?;
         let [device, listener, state]: [OwnedFd; 3] =
             descriptors.try_into().map_err(|_| unsupported())?;
@@ -214,31 +218,31 @@ impl Connection {
     }
 
     /// Opens the fusectl `abort` file.
-    pub fn control(&self) -> Option<File> {
+    pub(crate) fn control(&self) -> Option<File> {
         let control = open_control(self.header.device_number.split_once(':')?.1.parse().ok()?);
         // The number of a closed connection may belong to another one.
         control.ok().filter(|_| !self.is_closed_within(Duration::ZERO))
     }
 
-    pub fn ledger_file(&self) -> io::Result<LedgerFile> {
+    pub(crate) fn ledger_file(&self) -> io::Result<LedgerFile> {
         LedgerFile::new(self.state.try_clone()?)
     }
 
     /// Returns the token if nobody holds it.
-    pub fn try_lock(&self) -> io::Result<Token> {
+    pub(crate) fn try_lock(&self) -> io::Result<Token> {
         let file = self.reopen()?;
         file.try_lock()?;
         Ok(Token(file))
     }
 
     /// Makes [`Connection::is_guarded`] true until the result is closed.
-    pub fn announce_guard(&self) -> io::Result<File> {
+    pub(crate) fn announce_guard(&self) -> io::Result<File> {
         let file = self.reopen()?;
         fcntl(&file, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_RDLCK)))?;
         Ok(file)
     }
 
-    pub fn is_guarded(&self) -> bool {
+    pub(crate) fn is_guarded(&self) -> bool {
         let mut lock = whole_file(libc::F_WRLCK);
         fcntl(&self.state, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok()
             && i32::from(lock.l_type) != libc::F_UNLCK
@@ -250,26 +254,26 @@ impl Connection {
     }
 
     /// Waits up to `timeout` for the file system to be unmounted, or the connection to be aborted.
-    pub fn is_closed_within(&self, timeout: Duration) -> bool {
+    pub(crate) fn is_closed_within(&self, timeout: Duration) -> bool {
         // With no requested events, poll(2) reports only errors.
         let mut device = [PollFd::new(self.device.as_fd(), PollFlags::empty())];
         poll(&mut device, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) == Ok(1)
     }
 
     /// Whether a successor could find this connection.
-    pub fn has_socket(&self) -> bool {
+    pub(crate) fn has_socket(&self) -> bool {
         let found = fs::symlink_metadata(&self.socket);
         found.is_ok_and(|found| found.ino().to_string() == self.header.socket)
     }
 
-    pub fn remove_socket(&self) {
+    pub(crate) fn remove_socket(&self) {
         if self.has_socket() {
             unlink_socket(&self.socket);
         }
     }
 
     /// Answers one waiting caller, unless it asks for the token.
-    pub fn accept(&self, _: &Token, holder: Predecessor) -> Option<Successor> {
+    pub(crate) fn accept(&self, _: &Token, holder: Predecessor) -> Option<Successor> {
         let (stream, _) = self.listener.accept().ok()?;
         check_user(&stream).ok()?;
         match receive_byte(&stream, MESSAGE_TIMEOUT).ok()? {
@@ -282,7 +286,7 @@ impl Connection {
     }
 
     /// Asks the holder for the token. It may refuse for now.
-    pub fn request_token(&self, locks: Locks) -> io::Result<Offer> {
+    pub(crate) fn request_token(&self, locks: Locks) -> io::Result<Offer> {
         let request = if locks == Locks::Break { BREAK_LOCKS } else { TAKE };
         let stream = call(&self.socket, request, TAKE_TIMEOUT)?;
         match receive_byte(&stream, TAKE_TIMEOUT)? {
@@ -294,7 +298,7 @@ impl Connection {
 
 impl Offer {
     /// The holder may still refuse, or serve some more calls and repeat its offer.
-    pub fn accept(&self) -> io::Result<Inheritance> {
+    pub(crate) fn accept(&self) -> io::Result<Inheritance> {
         let (mut kind, mut descriptors) = (OFFER, Vec::new());
         while kind == OFFER {
             (&self.0).write_all(&[ACCEPT])?;
@@ -310,34 +314,34 @@ impl Offer {
         Ok(Inheritance { token: Token(token.into()), predecessor, twins })
     }
 
-    pub fn report_serving(self) {
+    pub(crate) fn report_serving(self) {
         let _ = (&self.0).write_all(&[SERVING]);
     }
 }
 
 impl Successor {
     /// Returns whether the process is still waiting for the token, and responsive.
-    pub fn accepts_offer(&self) -> bool {
+    pub(crate) fn accepts_offer(&self) -> bool {
         (&self.stream).write_all(&[OFFER]).is_ok()
             && receive_byte(&self.stream, ACCEPT_TIMEOUT).is_ok_and(|answer| answer == ACCEPT)
     }
 
     /// Does not block. If it succeeds, the caller must drop the token without using it again, and
     /// call [`Successor::await_serving`].
-    pub fn give(&self, token: &Token, twins: &[u8]) -> io::Result<()> {
+    pub(crate) fn give(&self, token: &Token, twins: &[u8]) -> io::Result<()> {
         let file = File::from(memfd_create(c"dfs-twins", MFdFlags::MFD_CLOEXEC)?);
         file.write_all_at(twins, 0)?;
         send(&self.stream, Predecessor::Retired, &[&file, &token.0])
     }
 
     /// Like [`Successor::give`], for a guard.
-    pub fn give_after_crash(&self, token: &Token) -> io::Result<()> {
+    pub(crate) fn give_after_crash(&self, token: &Token) -> io::Result<()> {
         send(&self.stream, Predecessor::Dead, &[&token.0])
     }
 
     /// Kills a process that stalls with the token, since nothing else can revoke it. A guard then
     /// takes over, as after any crash.
-    pub fn await_serving(&self, connection: &Connection) {
+    pub(crate) fn await_serving(&self, connection: &Connection) {
         let answer = receive_byte(&self.stream, limits::OP_TIMEOUT);
         if !answer.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             return;
@@ -353,7 +357,7 @@ impl Successor {
     }
 
     /// `reason` must start with a lowercase letter, unlike the other messages.
-    pub fn refuse(&self, reason: &str) {
+    pub(crate) fn refuse(&self, reason: &str) {
         let _ = (&self.stream).write_all(reason.as_bytes());
     }
 }

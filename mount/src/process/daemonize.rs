@@ -17,13 +17,13 @@ const FAILED: u8 = b'-';
 
 /// The child's end of the pipe. The parent waits at the other end.
 #[derive(Debug)]
-pub struct Reporter {
+pub(crate) struct Reporter {
     pipe: PipeWriter,
 }
 
 /// Which side of the fork this process is on.
 #[derive(Debug)]
-pub enum Side {
+pub(crate) enum Side {
     /// The process that the user started. It exits with this result.
     Parent(Result<(), String>),
     Child(Reporter),
@@ -31,7 +31,7 @@ pub enum Side {
 
 /// Forks. Must be called before any threads are started. In the parent, blocks until the child
 /// reports or exits.
-pub fn fork() -> Result<Side, String> {
+pub(crate) fn fork() -> Result<Side, String> {
     let (read, write) = io::pipe().map_err(|error| format!("cannot create a pipe: {error}"))?;
     // SAFETY: the process has only one thread, so the child may continue normally.
     match unsafe { libc::fork() } {
@@ -64,13 +64,13 @@ impl Reporter {
     ///
     /// Detaching changes the process group, so it must not happen earlier: while an automount is
     /// pending, the kernel lets only systemd's process group access the mount point.
-    pub fn ready(mut self) -> io::Result<()> {
+    pub(crate) fn ready(mut self) -> io::Result<()> {
         detach()?;
         self.pipe.write_all(&[READY])
     }
 
     /// Reports a one-line error to the parent.
-    pub fn failed(mut self, line: &str) {
+    pub(crate) fn failed(mut self, line: &str) {
         let mut report = vec![FAILED];
         report.extend_from_slice(line.as_bytes());
         let _ = self.pipe.write_all(&report);

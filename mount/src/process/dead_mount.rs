@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The result of probing a mount's root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MountState {
+pub(crate) enum MountState {
     /// The daemon has exited.
     Dead,
     /// The probe succeeded, or failed with an error other than `ENOTCONN`. Also returned if the
@@ -33,7 +33,7 @@ pub enum MountState {
 
 /// Probes a mount with statfs(2). Uses a child process, because the call blocks unkillably if the
 /// daemon is stopped. Must be called before any threads are started.
-pub fn probe(point: &Path) -> MountState {
+pub(crate) fn probe(point: &Path) -> MountState {
     let Ok(path) = CString::new(point.as_os_str().as_bytes()) else { return MountState::Served };
     // Use statfs(2), because stat(2) would be served from the attribute cache for seconds after the
     // daemon exits.

@@ -27,12 +27,12 @@ pub(super) struct DirtyLimit {
 }
 
 impl DirtyLimit {
-    pub fn new(device: &str, bytes: u64) -> Self {
+    pub(crate) fn new(device: &str, bytes: u64) -> Self {
         DirtyLimit { device: Path::new(DEVICES).join(device), bytes, last: None, has_warned: false }
     }
 
     /// Sets the limit, or corrects its drift. That requires root.
-    pub fn adjust(&mut self) {
+    pub(crate) fn adjust(&mut self) {
         let Err(error) = machine_limit().and_then(|limit| self.adjust_to(limit)) else { return };
         if self.has_warned {
             return;

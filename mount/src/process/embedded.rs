@@ -27,7 +27,7 @@ type NodeReport = Result<Address, String>;
 
 /// The embedded nodes. Dropping this stops them immediately and removes their sockets.
 #[derive(Debug)]
-pub struct Embedded {
+pub(crate) struct Embedded {
     stop: Stop,
     threads: Vec<JoinHandle<()>>,
     addresses: Vec<Address>,
@@ -37,7 +37,7 @@ pub struct Embedded {
 impl Embedded {
     /// Starts `count` nodes that split `memory` evenly, and waits until all are ready or a signal
     /// arrives.
-    pub fn start(
+    pub(crate) fn start(
         count: usize,
         memory: u64,
         secret: Option<&SecretFile>,
@@ -63,7 +63,7 @@ impl Embedded {
     }
 
     /// The node addresses, bootstrap node first.
-    pub fn addresses(&self) -> &[Address] {
+    pub(crate) fn addresses(&self) -> &[Address] {
         &self.addresses
     }
 

@@ -61,7 +61,7 @@ pub(super) struct GuardLog {
 
 impl GuardLog {
     /// Must precede mounting, which may hide the file.
-    pub fn open(args: &Args) -> GuardLog {
+    pub(crate) fn open(args: &Args) -> GuardLog {
         let open = |path| File::options().append(true).open(path).ok().map(Arc::new);
         let location = args.log_file.as_deref().and_then(LogLocation::of).map(Arc::new);
         let file = args.log_file.as_ref().filter(|_| location.is_none()).and_then(open);
@@ -78,7 +78,7 @@ pub(super) struct OwnGuard {
 }
 
 impl OwnGuard {
-    pub fn start(connection: &Connection, log: &GuardLog) -> io::Result<OwnGuard> {
+    pub(crate) fn start(connection: &Connection, log: &GuardLog) -> io::Result<OwnGuard> {
         let (ours, theirs) = UnixStream::pair()?;
         connection.send(&ours, Predecessor::Retired)?;
         let file = log.file.as_deref().map(File::try_clone).transpose()?;
@@ -96,7 +96,7 @@ impl OwnGuard {
         Ok(OwnGuard { child, _alive: ours, log: log.clone() })
     }
 
-    pub fn restart_if_dead(&mut self, connection: &Connection) {
+    pub(crate) fn restart_if_dead(&mut self, connection: &Connection) {
         // A guard exits by itself after an unmount.
         if matches!(self.child.try_wait(), Ok(None)) || connection.is_closed_within(Duration::ZERO)
         {

@@ -79,7 +79,7 @@ pub(super) enum Failure {
 
 impl Failure {
     /// For a mount of another cluster or release. A supervisor can only repeat its command.
-    pub fn foreign(supervised: Option<&Path>, reason: String) -> Failure {
+    pub(crate) fn foreign(supervised: Option<&Path>, reason: String) -> Failure {
         if supervised.is_some() { Failure::Incompatible(reason) } else { Failure::Mismatch(reason) }
     }
 }
@@ -149,7 +149,7 @@ fn at_default_socket(
 
 impl Shared {
     /// Shares a new mount, whose `session` has not been resumed yet.
-    pub fn create(
+    pub(crate) fn create(
         device: &File,
         header: Header,
         supervised: Option<&Path>,
@@ -181,7 +181,7 @@ impl Shared {
     }
 
     /// Prepares to take over a connection from [`find`].
-    pub fn new(
+    pub(crate) fn new(
         connection: Connection,
         supervised: Option<&Path>,
         remote: &Remote,
@@ -199,12 +199,16 @@ impl Shared {
         Ok(Shared { connection, token: None, guard, control, remote, callers })
     }
 
-    pub fn request_token(&self, locks: Locks) -> io::Result<Offer> {
+    pub(crate) fn request_token(&self, locks: Locks) -> io::Result<Offer> {
         self.connection.request_token(locks)
     }
 
     /// Takes the token, and resumes from the ledger.
-    pub fn take_over(&mut self, offer: &Offer, cluster: ClusterId) -> io::Result<Predecessor> {
+    pub(crate) fn take_over(
+        &mut self,
+        offer: &Offer,
+        cluster: ClusterId,
+    ) -> io::Result<Predecessor> {
         let file = self.connection.ledger_file()?;
         let Inheritance { token, predecessor, twins } = offer.accept()?;
         let mut ledger = file.load()?;
@@ -239,7 +243,7 @@ impl Shared {
     }
 
     /// Tells successors that the mount now serves `cluster`.
-    pub fn on_switched(&mut self, cluster: ClusterId) {
+    pub(crate) fn on_switched(&mut self, cluster: ClusterId) {
         let header = &mut self.connection.header;
         (header.cluster, header.switches) = (cluster.to_string(), node_ids::switches());
         if let Err(error) = self.connection.write_header() {
@@ -248,12 +252,12 @@ impl Shared {
     }
 
     /// Replaces this process's guard if it has died.
-    pub fn check_guard(&mut self) {
+    pub(crate) fn check_guard(&mut self) {
         self.guard.iter_mut().for_each(|guard| guard.restart_if_dead(&self.connection));
     }
 
     /// Answers a caller. Returns whether it has taken over.
-    pub fn on_caller(&mut self, mount: &Mount, session: &Session) -> bool {
+    pub(crate) fn on_caller(&mut self, mount: &Mount, session: &Session) -> bool {
         let Some(token) = self.token.clone() else { return false };
         let successor = self.connection.accept(&token, Predecessor::Retired);
         let Some(successor) = successor.map(Arc::new) else { return false };
@@ -311,13 +315,13 @@ impl Shared {
     }
 
     /// Whether a `--guard` would keep the mount if this process exited.
-    pub fn has_guard_service(&self) -> bool {
+    pub(crate) fn has_guard_service(&self) -> bool {
         self.guard.is_none() && self.connection.is_guarded()
     }
 
     /// Stops serving and flushes, so that an exit loses as little as possible. The ledger reports
     /// the rest, as after a crash.
-    pub fn prepare_exit(&self, mount: &Mount, session: &Session) -> Result<(), String> {
+    pub(crate) fn prepare_exit(&self, mount: &Mount, session: &Session) -> Result<(), String> {
         let _ = self.flush_while_serving();
         self.pause(mount, session, LOCK_WAIT, Locks::Respect);
         let flushed = self.flush(FLUSH_TIMEOUT);
@@ -326,12 +330,12 @@ impl Shared {
     }
 
     /// After a handover, waits until no TTL that this process has given is valid.
-    pub fn await_cache_expiry(&self) {
+    pub(crate) fn await_cache_expiry(&self) {
         self.connection.is_closed_within(CACHE_TIME_MAX);
     }
 
     /// Aborts the FUSE connection after an unmount, and dismisses the guards.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.guard = None;
         self.connection.remove_socket();
         if let Some(mut control) = self.control.take() {

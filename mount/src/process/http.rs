@@ -24,7 +24,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts the HTTP thread, which runs until the process exits.
-pub fn start(
+pub(crate) fn start(
     mut http_server: HttpServer,
     mut secret: Option<SecretFile>,
     server: driver::Handle<Input>,

@@ -61,7 +61,7 @@ struct HelperArgs {
 
 /// A translated invocation.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Request {
+pub(crate) struct Request {
     /// The equivalent `dfs-mount` command line.
     pub words: Vec<OsString>,
     /// Only validate the command line.
@@ -71,7 +71,7 @@ pub struct Request {
 }
 
 /// Translates a command line from mount(8). Other command lines pass through unchanged.
-pub fn translate(words: Vec<OsString>) -> Result<Request, clap::Error> {
+pub(crate) fn translate(words: Vec<OsString>) -> Result<Request, clap::Error> {
     let name = words.first().and_then(|program| Path::new(program).file_name());
     if name.is_none_or(|name| name != NAME) {
         let words = without_added_options(words);

@@ -57,7 +57,7 @@ const MOUNT_PATHS_MAX: usize = 64;
 
 /// A mount created by this process.
 #[derive(Debug)]
-pub struct Mount {
+pub(crate) struct Mount {
     /// The superblock's `major:minor`, as in /proc/self/mountinfo. Any file system may reuse the
     /// number once the superblock is gone.
     device: String,
@@ -69,7 +69,7 @@ pub struct Mount {
 
 /// Result of an unmount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unmounted {
+pub(crate) enum Unmounted {
     /// The mount was removed, or no longer existed.
     Gone,
     /// The mount was busy and was lazily unmounted. It disappears when its last user or this
@@ -79,7 +79,7 @@ pub enum Unmounted {
 
 /// A validated mount point.
 #[derive(Debug)]
-pub struct MountPoint {
+pub(crate) struct MountPoint {
     /// The absolute path.
     pub path: PathBuf,
     /// Number of existing entries that the mount will hide, for a warning.
@@ -88,7 +88,7 @@ pub struct MountPoint {
 
 /// Validates a mount point and detaches any dead mounts on it. Forks, so it must be called before
 /// any threads are started.
-pub fn check_point(point: &Path) -> Result<MountPoint, String> {
+pub(crate) fn check_point(point: &Path) -> Result<MountPoint, String> {
     let shown = point.display();
     let path = resolve(point)?;
     let mut replaces_mount = false;
@@ -188,7 +188,7 @@ fn run_helper(flags: &[&str], point: &Path) -> Result<bool, String> {
 }
 
 /// Enters the mount namespace that `file` refers to. Must be called before any threads are started.
-pub fn enter_namespace(file: &Path) -> Result<(), String> {
+pub(crate) fn enter_namespace(file: &Path) -> Result<(), String> {
     let entered =
         File::open(file).and_then(|namespace| Ok(setns(namespace, CloneFlags::CLONE_NEWNS)?));
     entered.map_err(|error| {
@@ -197,7 +197,7 @@ pub fn enter_namespace(file: &Path) -> Result<(), String> {
 }
 
 /// Checks that /dev/fuse exists.
-pub fn check_device() -> Result<(), String> {
+pub(crate) fn check_device() -> Result<(), String> {
     match fs::metadata(DEVICE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
             "{DEVICE} is missing; load the kernel module (modprobe fuse), or start the container \
@@ -210,7 +210,7 @@ pub fn check_device() -> Result<(), String> {
 
 /// Mounts at a path validated by [`check_point`] and returns the FUSE descriptor. Requests queue up
 /// in the kernel until the descriptor is served.
-pub fn mount(point: &Path, options: &MountOptions) -> Result<(OwnedFd, Mount), String> {
+pub(crate) fn mount(point: &Path, options: &MountOptions) -> Result<(OwnedFd, Mount), String> {
     // Another process may have mounted here since `check_point`. Check before locking, because
     // opening the directory would send a request to that mount.
     check_not_mounted(point)?;
@@ -291,7 +291,7 @@ impl Mount {
     }
 
     /// Number of the FUSE connection, as in /sys/fs/fuse/connections: the minor device number.
-    pub fn connection_number(&self) -> Option<u32> {
+    pub(crate) fn connection_number(&self) -> Option<u32> {
         self.device.split_once(':')?.1.parse().ok()
     }
 
@@ -325,7 +325,7 @@ impl Mount {
 
     /// Removes the mount from all its paths. A busy mount is detached. Fails if another mount
     /// covers it: umount2(2) can only remove the one on top, which is not ours.
-    pub fn unmount(&self) -> Result<Unmounted, String> {
+    pub(crate) fn unmount(&self) -> Result<Unmounted, String> {
         let mut done = Unmounted::Gone;
         for _ in 0..MOUNT_PATHS_MAX {
             let Some(top_path) = self.top_path() else { break };
@@ -363,7 +363,7 @@ impl Mount {
     }
 
     /// Raises the read-ahead size. This is only an optimization, and requires root.
-    pub fn set_read_ahead(&self) {
+    pub(crate) fn set_read_ahead(&self) {
         if let Err(error) = self.set_read_ahead_to(READ_AHEAD_BYTES) {
             tracing::debug!(%error, "could not raise the readahead");
         }
@@ -402,7 +402,7 @@ fn umount(point: &Path, flags: MntFlags) -> io::Result<()> {
 /// A FUSE root starts with no permission bits. Linux fetches the real mode on first access, but
 /// discards the reply if it races with an invalidation, and then denies that access to non-root
 /// users. The mount is therefore not ready until this returns.
-pub fn await_root_permissions(point: &Path) {
+pub(crate) fn await_root_permissions(point: &Path) {
     for _ in 0..ROOT_MODE_ATTEMPTS_MAX {
         let Ok(root) = fs::metadata(point) else { return };
         if cached_mode(point).is_none_or(|cached| cached == root.mode() & MODE_BITS) {

@@ -26,7 +26,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 const BUSY_RETRY: Duration = Duration::from_millis(5);
 
 /// Remounts `point` with new flags. As with mount(8), flags missing from `options` are cleared.
-pub fn change(point: &Path, options: &MountOptions) -> Result<(), String> {
+pub(crate) fn change(point: &Path, options: &MountOptions) -> Result<(), String> {
     let shown = point.display();
     let path = resolve(point)?;
     let mounted = mounts()?.into_iter().rev().find(|mount| mount.point == path);

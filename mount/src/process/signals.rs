@@ -12,12 +12,12 @@ use nix::sys::signal::{self, SIGHUP, SIGINT, SIGTERM, SIGUSR1, SigSet};
 
 /// A termination signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Signal(pub i32);
+pub(crate) struct Signal(pub i32);
 
 const TERMINATION_SIGNALS: [signal::Signal; 3] = [SIGTERM, SIGINT, SIGHUP];
 
 /// Channels on which the signals arrive.
-pub struct Signals {
+pub(crate) struct Signals {
     pub ending: Receiver<Signal>,
     /// SIGUSR1.
     pub report: Receiver<()>,
@@ -25,7 +25,7 @@ pub struct Signals {
 
 /// Blocks the signals and starts the receiving thread. Must be called before any other threads are
 /// started, so that they inherit the mask.
-pub fn listen() -> io::Result<Signals> {
+pub(crate) fn listen() -> io::Result<Signals> {
     let mut set: SigSet = TERMINATION_SIGNALS.into_iter().chain([SIGUSR1]).collect();
     // sigwait(3) returns even ignored signals, so exclude SIGHUP if `nohup` has disabled it. An
     // ignored SIGINT is not excluded: shells ignore it in all background jobs, but it should still

@@ -516,7 +516,7 @@ impl ChunkStore {
         self.stored(hash).map(|stored| stored.length)
     }
 
-    pub(crate) fn stored(&self, hash: &ChunkHash) -> Option<&StoredChunk> {
+    pub fn stored(&self, hash: &ChunkHash) -> Option<&StoredChunk> {
         self.chunks.get(hash).map(|chunk| &chunk.stored)
     }
 

@@ -10,39 +10,39 @@ use dfs_proto::types::UploadId;
 pub(super) struct UploadIds(Vec<UploadId>);
 
 impl UploadIds {
-    pub fn of(upload_id: UploadId) -> Self {
+    pub(crate) fn of(upload_id: UploadId) -> Self {
         UploadIds(vec![upload_id])
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn contains(&self, upload_id: &UploadId) -> bool {
+    pub(crate) fn contains(&self, upload_id: &UploadId) -> bool {
         self.0.binary_search(upload_id).is_ok()
     }
 
     /// Adds an upload. Returns whether it was not in the set before.
-    pub fn insert(&mut self, upload_id: UploadId) -> bool {
+    pub(crate) fn insert(&mut self, upload_id: UploadId) -> bool {
         self.0.binary_search(&upload_id).map_err(|at| self.0.insert(at, upload_id)).is_err()
     }
 
     /// Removes an upload. Returns whether it was in the set.
-    pub fn remove(&mut self, upload_id: &UploadId) -> bool {
+    pub(crate) fn remove(&mut self, upload_id: &UploadId) -> bool {
         self.0.binary_search(upload_id).map(|at| self.0.remove(at)).is_ok()
     }
 
     /// All uploads, in order.
-    pub fn iter(&self) -> Iter<'_, UploadId> {
+    pub(crate) fn iter(&self) -> Iter<'_, UploadId> {
         self.0.iter()
     }
 
     /// The uploads after `upload_id`, in order; all of them if it is `None`.
-    pub fn after(&self, upload_id: Option<UploadId>) -> Iter<'_, UploadId> {
+    pub(crate) fn after(&self, upload_id: Option<UploadId>) -> Iter<'_, UploadId> {
         let from =
             upload_id.map_or(0, |upload_id| self.0.partition_point(|&other| other <= upload_id));
         self.0[from..].iter()

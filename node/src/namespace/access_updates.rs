@@ -17,7 +17,7 @@ pub(super) struct RecentUpdates {
 }
 
 impl RecentUpdates {
-    pub fn push(&mut self, previous: u64, batch: MarkedFiles) {
+    pub(crate) fn push(&mut self, previous: u64, batch: MarkedFiles) {
         self.bytes += bytes_of(&batch);
         self.batches.push_back((previous, batch));
         while self.bytes > KEPT_BYTES_MAX
@@ -28,14 +28,14 @@ impl RecentUpdates {
     }
 
     /// Forgets the update of a log entry after `last` that is being rolled back.
-    pub fn truncate(&mut self, last: u64) {
+    pub(crate) fn truncate(&mut self, last: u64) {
         if let Some((_, undone)) = self.batches.pop_back_if(|(_, batch)| batch.index > last) {
             self.bytes -= bytes_of(&undone);
         }
     }
 
     /// The batches after the log index `known`, unless some are gone, too old or too large.
-    pub fn after(
+    pub(crate) fn after(
         &self,
         known: u64,
         bytes_max: usize,

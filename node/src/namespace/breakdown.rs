@@ -50,13 +50,13 @@ pub(crate) struct BreakdownScan {
 }
 
 impl BreakdownScan {
-    pub fn new(namespace: &Namespace) -> Self {
+    pub(crate) fn new(namespace: &Namespace) -> Self {
         let sampling = namespace.usage().referenced_chunks / MARKED_CHUNKS_MAX + 1;
         BreakdownScan { stack: vec![Cursor::Inode(ROOT)], sampling, ..BreakdownScan::default() }
     }
 
     /// Visits about `budget` records and extents. Returns the result once the scan is complete.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         namespace: &Namespace,
         budget: usize,

@@ -28,7 +28,7 @@ pub(super) struct Capacity {
 
 impl Capacity {
     /// `previous`: the nominal capacity before the last change of the map.
-    pub fn new(map: &ClusterMap, retired: &VecDeque<NodeId>, previous: u64) -> Capacity {
+    pub(crate) fn new(map: &ClusterMap, retired: &VecDeque<NodeId>, previous: u64) -> Capacity {
         let replicas = map.replicas;
         let mut members = map.members.clone();
         members.retain(|member| !retired.contains(&member.id));
@@ -45,13 +45,13 @@ impl Capacity {
     }
 
     /// The size of the repair reserve when the metadata occupies `bytes` bytes.
-    pub fn repair_reserve(&self, bytes: u64) -> u64 {
+    pub(crate) fn repair_reserve(&self, bytes: u64) -> u64 {
         let physical = self.node_capacities.physical_capacity(self.nominal_map.replicas, bytes);
         physical.saturating_sub(self.usable.saturating_sub(self.namespace_charge(bytes)))
     }
 
     /// The usable capacity consumed by `bytes` of metadata.
-    pub fn namespace_charge(&self, bytes: u64) -> u64 {
+    pub(crate) fn namespace_charge(&self, bytes: u64) -> u64 {
         let replicas = self.nominal_map.replicas;
         let charge = self.node_capacities.namespace_charge(replicas, bytes);
         if self.usable == self.with_reserve {

@@ -133,12 +133,12 @@ pub(crate) struct Quarantine {
 
 impl Quarantine {
     /// Called when a committed command has panicked.
-    pub fn on_panic(&mut self, command: &Command) {
+    pub(crate) fn on_panic(&mut self, command: &Command) {
         self.is_active |= !matches!(command, Command::Request { .. });
     }
 
     /// Called periodically on the leader. Releases the items for a retry when an interval ends.
-    pub fn advance(&mut self, now: Time) {
+    pub(crate) fn advance(&mut self, now: Time) {
         if now >= self.interval_ends {
             self.due = std::mem::take(&mut self.blocked);
             self.interval_ends = now + RETRY_INTERVAL;
@@ -146,18 +146,18 @@ impl Quarantine {
     }
 
     /// Whether the item is currently withheld.
-    pub fn blocks(&self, item: WorkItem) -> bool {
+    pub(crate) fn blocks(&self, item: WorkItem) -> bool {
         self.blocked.contains(&item)
     }
 
     /// The items whose last attempt panicked.
-    pub fn items(&self) -> impl Iterator<Item = &WorkItem> {
+    pub(crate) fn items(&self) -> impl Iterator<Item = &WorkItem> {
         self.blocked.iter().chain(&self.due)
     }
 
     /// Returns the entry without the items that would panic. Callers propose a dropped item again
     /// for as long as the state requires it. Errors: `Internal` if no item is left.
-    pub fn screen(
+    pub(crate) fn screen(
         &mut self,
         entry: LogEntry,
         mut would_panic: impl FnMut(&LogEntry) -> bool,

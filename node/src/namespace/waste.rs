@@ -24,7 +24,7 @@ enum Cursor {
 }
 
 /// A depth-first scan of everything that counts against one quota.
-pub struct WasteScan {
+pub(crate) struct WasteScan {
     quota: InodeId,
     stack: Vec<Cursor>,
     /// Snapshots and removed inodes come last, so that a removal during the scan hides nothing.
@@ -33,7 +33,7 @@ pub struct WasteScan {
 }
 
 impl WasteScan {
-    pub fn new(namespace: &Namespace, quota: InodeId) -> Self {
+    pub(crate) fn new(namespace: &Namespace, quota: InodeId) -> Self {
         let mut scan = WasteScan { quota, stack: Vec::new(), has_reached_hidden: false, waste: 0 };
         scan.push(namespace, quota);
         scan
@@ -41,7 +41,7 @@ impl WasteScan {
 
     /// Visits about `budget` entries and extents, and deducts them. Returns the waste in bytes once
     /// the scan is complete.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         namespace: &Namespace,
         budget: &mut usize,

@@ -27,34 +27,34 @@ pub(crate) struct AbsentClients {
 
 impl AbsentClients {
     /// Called when the client's machine closes the link that the client was using.
-    pub fn on_hang_up(&mut self, now: Time, session: SessionId) {
+    pub(crate) fn on_hang_up(&mut self, now: Time, session: SessionId) {
         self.hung_up_at.insert(session, now);
     }
 
-    pub fn has_hung_up(&self, session: SessionId) -> bool {
+    pub(crate) fn has_hung_up(&self, session: SessionId) -> bool {
         self.hung_up_at.contains_key(&session)
     }
 
-    pub fn on_contact(&mut self, session: SessionId) {
+    pub(crate) fn on_contact(&mut self, session: SessionId) {
         self.hung_up_at.remove(&session);
     }
 
     /// Called when the log marks the session as expired.
-    pub fn on_expired(&mut self, now: Time, session: SessionId) {
+    pub(crate) fn on_expired(&mut self, now: Time, session: SessionId) {
         self.expired_at.entry(session).or_insert(now);
     }
 
     /// Called when the log revives or ends the session.
-    pub fn forget(&mut self, session: SessionId) {
+    pub(crate) fn forget(&mut self, session: SessionId) {
         self.hung_up_at.remove(&session);
         self.expired_at.remove(&session);
     }
 
-    pub fn expired_at(&self, session: SessionId) -> Option<Time> {
+    pub(crate) fn expired_at(&self, session: SessionId) -> Option<Time> {
         self.expired_at.get(&session).copied()
     }
 
-    pub fn has_exited(&self, now: Time, session: SessionId) -> bool {
+    pub(crate) fn has_exited(&self, now: Time, session: SessionId) -> bool {
         let Some(&hung_up_at) = self.hung_up_at.get(&session) else { return false };
         let open_until = self.expired_at(session).unwrap_or(now);
 

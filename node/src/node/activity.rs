@@ -19,7 +19,7 @@ const ITERATION_REPLIES_MAX: usize = 1 << 12;
 
 /// This node's request counters and their recent history.
 #[derive(Debug, Default)]
-pub struct Activity {
+pub(crate) struct Activity {
     /// One for each operation, in the order of `Operation::ALL`.
     tallies: Vec<Tally>,
     /// The operation and arrival time of each request answered in this iteration.
@@ -35,7 +35,7 @@ pub struct Activity {
 }
 
 impl Activity {
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Activity {
             tallies: vec![Tally::default(); Operation::ALL.len()],
             sample_ends: now + limits::ACTIVITY_SAMPLE_TIME,
@@ -44,7 +44,7 @@ impl Activity {
     }
 
     /// Counts the reply to a request.
-    pub fn on_reply(
+    pub(crate) fn on_reply(
         &mut self,
         now: Time,
         operation: Operation,
@@ -64,7 +64,7 @@ impl Activity {
     }
 
     /// Called once the replies of an event loop iteration have been sent.
-    pub fn end_iteration(&mut self, now: Time) {
+    pub(crate) fn end_iteration(&mut self, now: Time) {
         for (operation, received) in self.answered.drain(..) {
             self.tallies[operation as usize].latency.add(now.since(received));
         }
@@ -99,19 +99,19 @@ impl Activity {
     }
 
     /// The tallies of all operations that were requested at least once.
-    pub fn operations(&self) -> Vec<(Operation, Tally)> {
+    pub(crate) fn operations(&self) -> Vec<(Operation, Tally)> {
         let all = Operation::ALL.iter().copied().zip(self.tallies.iter().cloned());
         all.filter(|(_, tally)| *tally != Tally::default()).collect()
     }
 
     /// The samples of the last few minutes, oldest first.
-    pub fn history(&self) -> Vec<Sample> {
+    pub(crate) fn history(&self) -> Vec<Sample> {
         self.history.iter().copied().collect()
     }
 }
 
 /// The kind of a client's request.
-pub fn operation_of(request: &Request) -> Operation {
+pub(crate) fn operation_of(request: &Request) -> Operation {
     match request {
         Request::Namespace { op, .. } => operation_of_change(op),
         Request::Query(query) | Request::Inspect { query, .. } => operation_of_query(query),
@@ -213,7 +213,7 @@ fn operation_of_query(query: &Query) -> Operation {
 }
 
 /// Bytes of inline file data in the request, excluding the frame's payload.
-pub fn inline_bytes_of_request(request: &Request) -> u64 {
+pub(crate) fn inline_bytes_of_request(request: &Request) -> u64 {
     let inline = |patches: &[Patch]| -> u64 {
         patches.iter().map(|patch| inline_bytes(&patch.source)).sum()
     };
@@ -230,7 +230,7 @@ pub fn inline_bytes_of_request(request: &Request) -> u64 {
 }
 
 /// Bytes of inline file data in the response, excluding the frame's payload.
-pub fn inline_bytes_of_response(response: &Response) -> u64 {
+pub(crate) fn inline_bytes_of_response(response: &Response) -> u64 {
     match response {
         Response::QueryReply { answer: QueryReply::Extents { extents, .. }, .. } => {
             extents.iter().map(|extent| inline_bytes(&extent.source)).sum()
@@ -247,7 +247,7 @@ pub fn inline_bytes_of_response(response: &Response) -> u64 {
 }
 
 /// The status of a failed request. A multi-file commit counts as failed if any file was rejected.
-pub fn failure_of(result: &Result<Response, Failure>) -> Option<Status> {
+pub(crate) fn failure_of(result: &Result<Response, Failure>) -> Option<Status> {
     match result {
         Err(failure) => Some(failure.status),
         Ok(Response::OpReply { replied: OpReply::Committed { outcomes, .. }, .. }) => {

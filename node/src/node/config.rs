@@ -127,7 +127,7 @@ pub struct NodeConfig {
 }
 
 /// See [`NodeConfig::raise_after`].
-pub const RAISE_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const RAISE_AFTER: Duration = Duration::from_secs(10);
 
 impl NodeConfig {
     /// A node without a zone or rate limit.

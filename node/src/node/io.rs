@@ -227,7 +227,7 @@ pub(crate) struct Io {
 
 /// Identity and time.
 impl Io {
-    pub fn new(config: NodeConfig, now: Time, wall: Timestamp, seed: u64) -> Self {
+    pub(crate) fn new(config: NodeConfig, now: Time, wall: Timestamp, seed: u64) -> Self {
         let mut random = Random::new(seed);
         let id = config.id.unwrap_or(NodeId(random.next_id()));
         let mut links = Peers::new(ProcessKind::Node, id.0, random.fork());
@@ -262,7 +262,7 @@ impl Io {
     }
 
     /// This node as a member.
-    pub fn member(&self) -> Member {
+    pub(crate) fn member(&self) -> Member {
         Member {
             id: self.id,
             address: self.config.address.clone(),
@@ -272,18 +272,18 @@ impl Io {
         }
     }
 
-    pub fn has_injected_bug(&self, bug: InjectedBug) -> bool {
+    pub(crate) fn has_injected_bug(&self, bug: InjectedBug) -> bool {
         self.config.injected_bug == Some(bug)
     }
 
     /// Returns a new random cluster ID.
-    pub fn random_cluster_id(&mut self) -> ClusterId {
+    pub(crate) fn random_cluster_id(&mut self) -> ClusterId {
         let high = self.random.next_id();
         let low = self.random.next();
         ClusterId(u128::from(high) << 64 | u128::from(low))
     }
 
-    pub fn enter_cluster(&mut self, cluster: ClusterId) {
+    pub(crate) fn enter_cluster(&mut self, cluster: ClusterId) {
         (self.cluster, self.announced) = (cluster, Term(0));
         self.links.set_cluster(cluster);
         self.announce_identity();
@@ -291,7 +291,7 @@ impl Io {
 
     /// Called when this node becomes a new incarnation, with a new `id`. Closes the old
     /// incarnation's links, and ignores responses to its requests.
-    pub fn on_new_id(&mut self) {
+    pub(crate) fn on_new_id(&mut self) {
         for &link in self.incoming.keys() {
             self.outputs.push_back(NodeOutput::Link(LinkAction::Close { link }));
         }
@@ -318,27 +318,27 @@ impl Io {
         self.outputs.push_back(NodeOutput::Identity(hello));
     }
 
-    pub fn push_output(&mut self, output: NodeOutput) {
+    pub(crate) fn push_output(&mut self, output: NodeOutput) {
         self.outputs.push_back(output);
     }
 
     /// Returns the next output for the driver.
-    pub fn pop_output(&mut self) -> Option<NodeOutput> {
+    pub(crate) fn pop_output(&mut self) -> Option<NodeOutput> {
         self.outputs.pop_front()
     }
 
-    pub fn has_output(&self) -> bool {
+    pub(crate) fn has_output(&self) -> bool {
         !self.outputs.is_empty()
     }
 }
 
 /// Outgoing links.
 impl Io {
-    pub fn on_link_event(&mut self, event: LinkEvent) {
+    pub(crate) fn on_link_event(&mut self, event: LinkEvent) {
         self.links.on_event(self.now, event);
     }
 
-    pub fn on_deadline(&mut self) {
+    pub(crate) fn on_deadline(&mut self) {
         self.links.on_deadline(self.now);
         if self.now >= self.sweep_at {
             self.sweep_at = self.now + limits::LINK_IDLE_MAX;
@@ -346,30 +346,30 @@ impl Io {
         }
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         let sweep_at = if self.incoming.is_empty() { Time::NEVER } else { self.sweep_at };
         self.links.next_deadline().min(sweep_at)
     }
 
     /// The next response, notice or failure from a peer.
-    pub fn poll_links(&mut self) -> Option<PeersOutput> {
+    pub(crate) fn poll_links(&mut self) -> Option<PeersOutput> {
         self.links.poll_output()
     }
 
     /// Returns why the request was sent, or `None` if an earlier incarnation sent it.
-    pub fn take_purpose(&mut self, ticket: Ticket) -> Option<Purpose> {
+    pub(crate) fn take_purpose(&mut self, ticket: Ticket) -> Option<Purpose> {
         self.purposes.remove(&ticket)
     }
 
     /// Queues pending link actions for the driver.
-    pub fn flush_links(&mut self) {
+    pub(crate) fn flush_links(&mut self) {
         while let Some(action) = self.links.poll_action() {
             self.outputs.push_back(NodeOutput::Link(action));
         }
     }
 
     /// Members other than this node that have not been declared dead.
-    pub fn live_peers(&self) -> Vec<NodeId> {
+    pub(crate) fn live_peers(&self) -> Vec<NodeId> {
         let others = self
             .map
             .members
@@ -386,20 +386,20 @@ impl Io {
     }
 
     /// Sends a best-effort notice to a node.
-    pub fn notify(&mut self, to: NodeId, notice: Notice, payload: Bytes) {
+    pub(crate) fn notify(&mut self, to: NodeId, notice: Notice, payload: Bytes) {
         if let Some(peer) = self.peer(to) {
             self.links.notify(self.now, &peer, notice, payload);
         }
     }
 
     /// See [`Peers::is_down`].
-    pub fn is_link_down(&self, to: NodeId, lane: Lane) -> bool {
+    pub(crate) fn is_link_down(&self, to: NodeId, lane: Lane) -> bool {
         self.peer(to).is_none_or(|peer| self.links.is_down(&peer, lane))
     }
 
     /// Sends a request to a member; the response is dispatched by `purpose`. Returns false if the
     /// member's address is unknown.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         to: NodeId,
         request: Request,
@@ -413,7 +413,7 @@ impl Io {
     }
 
     /// Asks a member to echo the payload.
-    pub fn probe(&mut self, to: NodeId, watched: NodeId, payload: Bytes) {
+    pub(crate) fn probe(&mut self, to: NodeId, watched: NodeId, payload: Bytes) {
         let Some(peer) = self.peer(to) else { return };
         let request = Request::Probe;
         let ticket = self.links.request(self.now, &peer, request, payload, PROBE_TIMEOUT);
@@ -421,12 +421,12 @@ impl Io {
     }
 
     /// See [`Peers::has_exited`].
-    pub fn has_exited(&mut self, node: NodeId) -> bool {
+    pub(crate) fn has_exited(&mut self, node: NodeId) -> bool {
         self.peer(node).is_none_or(|peer| self.links.has_exited(self.now, &peer))
     }
 
     /// Extends all timeouts by the time for which this process was paused.
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.links.on_pause(pause);
         if let Stage::CatchingUp { since } = &mut self.stage {
             *since = *since + pause;
@@ -437,14 +437,14 @@ impl Io {
     }
 
     /// Sends a request to whichever node listens at the address.
-    pub fn request_at(&mut self, address: Address, request: Request, purpose: Purpose) {
+    pub(crate) fn request_at(&mut self, address: Address, request: Request, purpose: Purpose) {
         let peer = Peer { address, node: None };
         let timeout = limits::ATTEMPT_TIMEOUT;
         let ticket = self.links.request(self.now, &peer, request, Bytes::new(), timeout);
         self.purposes.insert(ticket, purpose);
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.links.check_invariants();
     }
 }
@@ -453,7 +453,7 @@ impl Io {
 impl Io {
     /// Records the arrival of a message with `data_bytes` bytes of file data. Returns the sender's
     /// handshake.
-    pub fn on_message(&mut self, link: LinkId, data_bytes: u64) -> Option<Hello> {
+    pub(crate) fn on_message(&mut self, link: LinkId, data_bytes: u64) -> Option<Hello> {
         let incoming = self.incoming.get_mut(&link)?;
         (incoming.last_contact, incoming.is_used) = (self.now, true);
         incoming.requests += 1;
@@ -464,22 +464,22 @@ impl Io {
         Some(incoming.peer)
     }
 
-    pub fn is_link_open(&self, link: LinkId) -> bool {
+    pub(crate) fn is_link_open(&self, link: LinkId) -> bool {
         self.incoming.contains_key(&link)
     }
 
     /// The protocol level of the peer that opened the link, or the oldest once it is closed.
-    pub fn level_of(&self, link: LinkId) -> Level {
+    pub(crate) fn level_of(&self, link: LinkId) -> Level {
         self.incoming.get(&link).map_or(Level::OLDEST, |incoming| incoming.peer.level)
     }
 
     /// The host that has opened the link, or `None` once the link is closed.
-    pub fn host_of(&self, link: LinkId) -> Option<&str> {
+    pub(crate) fn host_of(&self, link: LinkId) -> Option<&str> {
         self.incoming.get(&link).map(|incoming| incoming.host.as_str())
     }
 
     /// Records the name of the host that has opened the link.
-    pub fn set_host(&mut self, link: LinkId, host: &str) {
+    pub(crate) fn set_host(&mut self, link: LinkId, host: &str) {
         if let Some(incoming) = self.incoming.get_mut(&link) {
             let letters = host.chars().filter(char::is_ascii);
             incoming.host = letters.take(limits::ACTIVITY_HOST_BYTES_MAX).collect();
@@ -487,7 +487,7 @@ impl Io {
     }
 
     /// Traffic statistics of the connected clients with the most requests.
-    pub fn clients(&self) -> Vec<ClientActivity> {
+    pub(crate) fn clients(&self) -> Vec<ClientActivity> {
         let mut clients: BTreeMap<u64, ClientActivity> = BTreeMap::new();
         for incoming in self.incoming.values().filter(|link| link.peer.kind == ProcessKind::Client)
         {
@@ -519,7 +519,7 @@ impl Io {
 
     /// Registers an incoming link. If it is a client's control link and the session has no link for
     /// notices, returns the session.
-    pub fn on_incoming_up(&mut self, link: LinkId, peer: Hello) -> Option<SessionId> {
+    pub(crate) fn on_incoming_up(&mut self, link: LinkId, peer: Hello) -> Option<SessionId> {
         let incoming = Incoming {
             peer,
             last_contact: self.now,
@@ -539,7 +539,7 @@ impl Io {
         session_link.link.is_none().then_some(session)
     }
 
-    pub fn on_incoming_down(&mut self, link: LinkId) {
+    pub(crate) fn on_incoming_down(&mut self, link: LinkId) {
         let Some(Incoming { peer, .. }) = self.incoming.remove(&link) else { return };
         let session = SessionId(peer.sender);
         let Some(session_link) = self.session_links.get_mut(&session) else { return };
@@ -550,14 +550,19 @@ impl Io {
         }
     }
 
-    pub fn close_incoming(&mut self, link: LinkId) {
+    pub(crate) fn close_incoming(&mut self, link: LinkId) {
         self.on_incoming_down(link);
         self.outputs.push_back(NodeOutput::Link(LinkAction::Close { link }));
     }
 
     /// Routes the session's notices over `link`. `request` is the number of the request that
     /// arrived on it, or 0. Returns whether the link changed.
-    pub fn set_session_link(&mut self, session: SessionId, link: LinkId, request: u64) -> bool {
+    pub(crate) fn set_session_link(
+        &mut self,
+        session: SessionId,
+        link: LinkId,
+        request: u64,
+    ) -> bool {
         let Some(session_link) = self.session_links.get_mut(&session) else { return false };
         session_link.newest_request = session_link.newest_request.max(request);
         self.absent_clients.on_contact(session);
@@ -566,27 +571,27 @@ impl Io {
 
     /// The session whose requests and notices the link carries. A link on which nothing has arrived
     /// does not count, because the client may have abandoned its handshake.
-    pub fn session_using(&self, link: LinkId) -> Option<SessionId> {
+    pub(crate) fn session_using(&self, link: LinkId) -> Option<SessionId> {
         let incoming = self.incoming.get(&link).filter(|incoming| incoming.is_used)?;
         let session = SessionId(incoming.peer.sender);
         self.is_session_link(session, link).then_some(session)
     }
 
-    pub fn is_session_link(&self, session: SessionId, link: LinkId) -> bool {
+    pub(crate) fn is_session_link(&self, session: SessionId, link: LinkId) -> bool {
         self.session_links.get(&session).is_some_and(|session_link| session_link.link == Some(link))
     }
 
     /// Whether `request` is newer than all requests that have arrived from the session. TCP may
     /// deliver a request long after the session has switched links. Call this before
     /// [`Io::set_session_link`] records the request.
-    pub fn is_newest_request(&self, session: SessionId, request: u64) -> bool {
+    pub(crate) fn is_newest_request(&self, session: SessionId, request: u64) -> bool {
         self.session_links
             .get(&session)
             .is_some_and(|session_link| session_link.newest_request < request)
     }
 
     /// Sends a reply, unless the link is closed.
-    pub fn reply(&mut self, to: ReplyTo, result: Result<Response, Failure>, payload: Bytes) {
+    pub(crate) fn reply(&mut self, to: ReplyTo, result: Result<Response, Failure>, payload: Bytes) {
         let Some(incoming) = self.incoming.get_mut(&to.link) else { return };
         if incoming.peer.kind == ProcessKind::Client {
             let data_bytes =
@@ -599,13 +604,13 @@ impl Io {
         self.outputs.push_back(NodeOutput::Link(LinkAction::Send { link: to.link, frame }));
     }
 
-    pub fn reply_done(&mut self, to: ReplyTo) {
+    pub(crate) fn reply_done(&mut self, to: ReplyTo) {
         self.reply(to, Ok(Response::Done), Bytes::new());
     }
 
     /// Sends a best-effort Raft message. Responses to the leader use the link on which the leader's
     /// message arrived, so that TCP ACKs piggyback on them.
-    pub fn send_raft(&mut self, to: NodeId, message: RaftMessage) {
+    pub(crate) fn send_raft(&mut self, to: NodeId, message: RaftMessage) {
         let is_response =
             matches!(message.kind, RaftKind::AppendResponse | RaftKind::HeartbeatResponse);
         let is_from = |link: &LinkId| {
@@ -620,7 +625,7 @@ impl Io {
     }
 
     /// Notifies a session over the link that carries its requests.
-    pub fn notify_session(&mut self, session: SessionId, notice: Notice) {
+    pub(crate) fn notify_session(&mut self, session: SessionId, notice: Notice) {
         if let Some(link) =
             self.session_links.get(&session).and_then(|session_link| session_link.link)
         {
@@ -635,7 +640,7 @@ impl Io {
     }
 
     /// Keeps the session's calls from timing out while they wait for a silent client.
-    pub fn ask_to_wait(&mut self, session: SessionId) {
+    pub(crate) fn ask_to_wait(&mut self, session: SessionId) {
         let Some(session_link) = self.session_links.get_mut(&session) else { return };
         if self.now < session_link.next_wait_notice {
             return;
@@ -648,14 +653,14 @@ impl Io {
     }
 
     /// Sends a best-effort notice over all control links of a session.
-    pub fn notify_session_everywhere(&mut self, session: SessionId, notice: &Notice) {
+    pub(crate) fn notify_session_everywhere(&mut self, session: SessionId, notice: &Notice) {
         let links = self.client_links(None, |peer| peer.sender == session.0).collect::<Vec<_>>();
         links.into_iter().for_each(|link| self.send_notice(link, notice.clone()));
     }
 
     /// Announces the leader to clients, once per term. If the previous leader lost power, clients
     /// would otherwise notice only after a timeout.
-    pub fn announce_leader(&mut self, leader: NodeId, term: Term) {
+    pub(crate) fn announce_leader(&mut self, leader: NodeId, term: Term) {
         if term > self.announced {
             self.announced = term;
             let notice = Notice::Leader { leader, term };
@@ -666,13 +671,13 @@ impl Io {
         }
     }
 
-    pub fn notify_all_clients(&mut self, notice: &Notice) {
+    pub(crate) fn notify_all_clients(&mut self, notice: &Notice) {
         self.notify_clients_after(None, usize::MAX, notice);
     }
 
     /// Notifies up to `count` clients, starting after the link `after`. Returns a cursor if there
     /// may be more.
-    pub fn notify_clients_after(
+    pub(crate) fn notify_clients_after(
         &mut self,
         after: Option<LinkId>,
         count: usize,

@@ -14,7 +14,7 @@ use super::io::{Io, Purpose};
 
 /// The newest reports of the other nodes, and when each arrived.
 #[derive(Debug, Default)]
-pub struct Overview {
+pub(crate) struct Overview {
     /// Polling continues until this time.
     poll_until: Time,
     /// When to poll next.
@@ -25,29 +25,29 @@ pub struct Overview {
 
 impl Overview {
     /// Called when a client requests the cluster's state. Starts or extends polling.
-    pub fn on_request(&mut self, now: Time) {
+    pub(crate) fn on_request(&mut self, now: Time) {
         self.poll_until = now + limits::OVERVIEW_TIME;
     }
 
     /// The recent reports of the other nodes.
-    pub fn nodes(&self, now: Time) -> impl Iterator<Item = &NodeActivity> {
+    pub(crate) fn nodes(&self, now: Time) -> impl Iterator<Item = &NodeActivity> {
         let recent =
             self.nodes.values().filter(move |(received_at, _)| is_recent(now, *received_at));
         recent.map(|(_, activity)| &**activity)
     }
 
     /// The report of the leader, if it is recent.
-    pub fn leaders_report(&self, now: Time) -> Option<&StatusReport> {
+    pub(crate) fn leaders_report(&self, now: Time) -> Option<&StatusReport> {
         let recent = self.leader.as_ref().filter(|(received_at, _)| is_recent(now, *received_at));
         recent.map(|(_, report)| &**report)
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         if self.poll_at < self.poll_until { self.poll_at } else { Time::NEVER }
     }
 
     /// Polls the other nodes, if due.
-    pub fn advance(&mut self, io: &mut Io, leader: Option<NodeId>) {
+    pub(crate) fn advance(&mut self, io: &mut Io, leader: Option<NodeId>) {
         if io.now < self.next_deadline() {
             return;
         }
@@ -62,7 +62,7 @@ impl Overview {
         }
     }
 
-    pub fn on_reply(&mut self, now: Time, response: Response) {
+    pub(crate) fn on_reply(&mut self, now: Time, response: Response) {
         match response {
             Response::Activity(activity)
                 if self.nodes.len() < limits::OVERVIEW_NODES_MAX

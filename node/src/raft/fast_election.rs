@@ -36,7 +36,7 @@ const ALL_SUSPECT_AFTER: Duration = Duration::from_millis(20);
 
 impl FailureDetector {
     /// Called for each message from the leader.
-    pub fn end_silence(&mut self) {
+    pub(crate) fn end_silence(&mut self) {
         (self.suspected_at, self.campaign_at) = (None, None);
         self.is_link_closed = false;
     }

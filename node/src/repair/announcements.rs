@@ -18,7 +18,7 @@ type Item = (ChunkHash, UploadId);
 
 /// New replicas, from their creation until this node applies the log entry that records them.
 #[derive(Debug, Default)]
-pub struct Announcements {
+pub(crate) struct Announcements {
     /// Not announced yet, or due for a retry.
     waiting: BTreeSet<Item>,
     /// In the outstanding request.
@@ -36,7 +36,7 @@ pub struct Announcements {
 
 impl Announcements {
     /// Queues a replica for announcement. Returns false if the queue is full.
-    pub fn add(&mut self, now: Time, item: Item) -> bool {
+    pub(crate) fn add(&mut self, now: Time, item: Item) -> bool {
         if self.contains(&item) {
             return true;
         }
@@ -56,7 +56,7 @@ impl Announcements {
 
     /// Shortens the batching delay when no more replicas are expected. Takes effect at most once
     /// per batching interval, so the request rate at most doubles.
-    pub fn hurry(&mut self, now: Time) {
+    pub(crate) fn hurry(&mut self, now: Time) {
         let soon = self.hurry_from.max(now + REPAIR_ANNOUNCE_AFTER);
         if self.due.is_some_and(|due| soon < due) {
             (self.due, self.hurry_from) = (Some(soon), soon + self.batching_delay());
@@ -72,14 +72,14 @@ impl Announcements {
     }
 
     /// Whether the replica is still tracked, and therefore must not be deleted.
-    pub fn contains(&self, item: &Item) -> bool {
+    pub(crate) fn contains(&self, item: &Item) -> bool {
         self.waiting.contains(item)
             || self.recorded.contains_key(item)
             || self.in_flight.contains(item)
     }
 
     /// When [`Self::take`] will next return replicas.
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         match self.due {
             Some(due) if self.in_flight.is_empty() => due,
             _ => Time::NEVER,
@@ -87,7 +87,7 @@ impl Announcements {
     }
 
     /// Returns the replicas to announce now. Only one request is in flight at a time.
-    pub fn take(&mut self, now: Time) -> Vec<Item> {
+    pub(crate) fn take(&mut self, now: Time) -> Vec<Item> {
         if now < self.next_deadline() {
             return Vec::new();
         }
@@ -102,12 +102,12 @@ impl Announcements {
 
     /// Handles the leader's reply: the announced replicas are recorded at or before log index
     /// `index`.
-    pub fn on_answer(&mut self, index: u64) {
+    pub(crate) fn on_answer(&mut self, index: u64) {
         self.recorded.extend(self.in_flight.drain(..).map(|item| (item, index)));
     }
 
     /// Requeues the replicas of a failed request.
-    pub fn on_failure(&mut self, retry_at: Time) {
+    pub(crate) fn on_failure(&mut self, retry_at: Time) {
         if !self.in_flight.is_empty() {
             self.waiting.extend(self.in_flight.drain(..));
             (self.due, self.hurry_from) = (Some(retry_at), retry_at);
@@ -117,7 +117,7 @@ impl Announcements {
     /// After an election, announces again the replicas that are waiting for their log entry. The
     /// new leader's log may lack that entry, and in an idle cluster the log may take hours to reach
     /// the awaited index.
-    pub fn on_new_leader(&mut self, now: Time) {
+    pub(crate) fn on_new_leader(&mut self, now: Time) {
         if !self.recorded.is_empty() {
             self.waiting.extend(std::mem::take(&mut self.recorded).into_keys());
             self.due.get_or_insert(now);
@@ -125,7 +125,7 @@ impl Announcements {
     }
 
     /// Announces a replica again if the leader has acknowledged it but it is still tracked here.
-    pub fn repeat(&mut self, now: Time, item: Item) {
+    pub(crate) fn repeat(&mut self, now: Time, item: Item) {
         if self.recorded.remove(&item).is_some() {
             self.waiting.insert(item);
             self.due.get_or_insert(now);
@@ -133,12 +133,12 @@ impl Announcements {
     }
 
     /// Stops tracking the replicas recorded up to `index`, which this node has applied.
-    pub fn on_applied(&mut self, index: u64) {
+    pub(crate) fn on_applied(&mut self, index: u64) {
         self.recorded.retain(|_, recorded_index| *recorded_index > index);
     }
 
     /// Panics if the state is inconsistent.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.len() <= REPAIR_ANNOUNCED_MAX);
         assert!(self.waiting.is_empty() || self.due.is_some());
     }

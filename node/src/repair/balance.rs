@@ -48,7 +48,7 @@ pub(crate) struct PlannedMoves(BTreeMap<NodeId, f64>);
 
 impl PlannedMoves {
     /// Plans to move a local replica if the nodes are out of balance. Returns whether it did.
-    pub fn try_local(
+    pub(crate) fn try_local(
         &mut self,
         namespace: &Namespace,
         chunk: &PlacedChunk,
@@ -60,7 +60,7 @@ impl PlannedMoves {
     }
 
     /// Likewise, between two placement targets. This fills a new or restarted node.
-    pub fn try_hashed(
+    pub(crate) fn try_hashed(
         &mut self,
         namespace: &Namespace,
         chunk: &PlacedChunk,

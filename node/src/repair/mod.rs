@@ -22,9 +22,9 @@ mod shedding;
 #[cfg(test)]
 mod tests;
 
-pub use announcements::Announcements;
+pub(crate) use announcements::Announcements;
 pub(crate) use balance::crowded_among;
-pub use budget::Budget;
+pub(crate) use budget::Budget;
 pub(crate) use pacing::Pacing;
-pub use planner::{Backlog, LocalNode, Planner, Task, space_needed};
+pub(crate) use planner::{Backlog, LocalNode, Planner, Task, space_needed};
 pub(crate) use shedding::upload_limit;

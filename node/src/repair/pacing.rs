@@ -31,19 +31,19 @@ pub(crate) struct Pacing {
 }
 
 impl Pacing {
-    pub fn on_client_transfer(&mut self, now: Time) {
+    pub(crate) fn on_client_transfer(&mut self, now: Time) {
         self.serves_until = now + ACTIVE_FOR;
         self.on_notice(now);
     }
 
     /// Called when a source reports that it serves clients. Only a pull brings the next notice, so
     /// this one must outlast a pause.
-    pub fn on_notice(&mut self, now: Time) {
+    pub(crate) fn on_notice(&mut self, now: Time) {
         self.paced_until = now + 2 * ACTIVE_FOR;
     }
 
     /// Whether to tell a node that pulls from this one to pace itself.
-    pub fn should_notify(&mut self, now: Time, puller: NodeId) -> bool {
+    pub(crate) fn should_notify(&mut self, now: Time, puller: NodeId) -> bool {
         if now >= self.notified_until {
             self.notified.clear();
             self.notified_until = now + NOTICE_INTERVAL;
@@ -51,12 +51,12 @@ impl Pacing {
         now < self.serves_until && self.notified.insert(puller)
     }
 
-    pub fn on_pulled(&mut self, now: Time, took: Duration) {
+    pub(crate) fn on_pulled(&mut self, now: Time, took: Duration) {
         self.pause_until = self.pause_until.max(now + (took * PAUSE_FACTOR).min(ACTIVE_FOR));
     }
 
     /// When the next misplaced chunk may be pulled.
-    pub fn next_pull(&self, bytes_in_flight: u64) -> Time {
+    pub(crate) fn next_pull(&self, bytes_in_flight: u64) -> Time {
         let paced = if bytes_in_flight < WINDOW_BYTES { self.pause_until } else { Time::NEVER };
         paced.min(self.paced_until)
     }

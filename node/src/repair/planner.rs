@@ -64,7 +64,7 @@ pub(super) const TASKS_MAX: usize = 1 << 16;
 
 /// Outstanding repair work in the whole cluster, as counted by a scan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
+pub(crate) struct Backlog {
     /// Number of under-replicated chunks, and the bytes of their missing replicas.
     pub weak: u64,
     pub weak_bytes: u64,
@@ -81,7 +81,7 @@ pub struct Backlog {
 
 /// A replica that this node must create.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Task {
+pub(crate) struct Task {
     pub hash: ChunkHash,
     pub upload_id: UploadId,
     pub length: u32,
@@ -118,7 +118,7 @@ pub(super) struct Findings {
 
 /// The state of the repair scan, and this node's task queue.
 #[derive(Debug, Default)]
-pub struct Planner {
+pub(crate) struct Planner {
     placement: PlacementTable,
     /// Epoch of the cluster map that the current scan uses.
     epoch: Epoch,
@@ -167,7 +167,7 @@ pub struct Planner {
 }
 
 /// The node that runs the planner.
-pub struct LocalNode<'a> {
+pub(crate) struct LocalNode<'a> {
     pub id: NodeId,
     pub is_leader: bool,
     /// Free space for chunks and their overhead. Fetches in flight are not deducted.
@@ -189,7 +189,7 @@ impl LocalNode<'_> {
 
 impl Planner {
     /// The time at which [`Self::walk`] must be called next.
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.next
     }
 
@@ -199,12 +199,12 @@ impl Planner {
     }
 
     /// Whether [`Self::walk`] has work to do, which is always true after a map change.
-    pub fn is_due(&self, now: Time, epoch: Epoch) -> bool {
+    pub(crate) fn is_due(&self, now: Time, epoch: Epoch) -> bool {
         now >= self.next || epoch != self.epoch
     }
 
     /// Result of the last complete scan. `None` until a scan with the current map has finished.
-    pub fn backlog(&self) -> Option<Backlog> {
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
         self.last_backlog
     }
 
@@ -222,14 +222,14 @@ impl Planner {
 
     /// Number of this node's chunks that only draining nodes have. `None` until a scan has counted
     /// them.
-    pub fn only_on(&self, node: NodeId) -> Option<u64> {
+    pub(crate) fn only_on(&self, node: NodeId) -> Option<u64> {
         let counted = self.last_only_on.as_ref().filter(|_| self.last_backlog.is_some())?;
         Some(counted.get(&node).copied().unwrap_or(0))
     }
 
     /// Removes and returns the replication orders to send, by node. During a scan, a node's orders
     /// are held back until there are at least `count`.
-    pub fn take_orders(&mut self, count: usize) -> BTreeMap<NodeId, Vec<ReplicationOrder>> {
+    pub(crate) fn take_orders(&mut self, count: usize) -> BTreeMap<NodeId, Vec<ReplicationOrder>> {
         let rank_max = self.rank_max();
         let count = if self.position.is_some() { count } else { 0 };
         let mut batches = take_batches(&mut self.findings.orders, count);
@@ -244,12 +244,12 @@ impl Planner {
     }
 
     /// Like [`Self::take_orders`], for reminders.
-    pub fn take_reminders(&mut self, count: usize) -> BTreeMap<NodeId, Vec<HeldReplica>> {
+    pub(crate) fn take_reminders(&mut self, count: usize) -> BTreeMap<NodeId, Vec<HeldReplica>> {
         take_batches(&mut self.findings.reminders, if self.position.is_some() { count } else { 0 })
     }
 
     /// Queues a task ordered by the leader.
-    pub fn add_order(&mut self, order: ReplicationOrder) {
+    pub(crate) fn add_order(&mut self, order: ReplicationOrder) {
         let HeldReplica { hash, upload_id, length } = order.copy;
         let task = Task {
             hash,
@@ -263,7 +263,7 @@ impl Planner {
 
     /// On a data node, drops queued orders if the cluster map has changed. They may be stale, and
     /// the leader's next scan resends those that still apply.
-    pub fn forget_old_orders(&mut self, epoch: Epoch) {
+    pub(crate) fn forget_old_orders(&mut self, epoch: Epoch) {
         if std::mem::replace(&mut self.epoch, epoch) != epoch {
             self.drop_planned_tasks();
         }
@@ -277,7 +277,7 @@ impl Planner {
     }
 
     /// Whether this node has replicas to create now.
-    pub fn has_tasks(&self) -> bool {
+    pub(crate) fn has_tasks(&self) -> bool {
         self.tasks.first_key_value().is_some_and(|((rank, _), _)| *rank <= self.rank_max())
     }
 
@@ -287,7 +287,7 @@ impl Planner {
     }
 
     /// Removes and returns the most urgent task.
-    pub fn pop(&mut self, now: Time) -> Option<Task> {
+    pub(crate) fn pop(&mut self, now: Time) -> Option<Task> {
         if self.overflowed && self.tasks.len() < TASKS_MAX / 4 && self.position.is_none() {
             self.next = self.next.min(now);
         }
@@ -295,14 +295,14 @@ impl Planner {
     }
 
     /// Requeues a task that must wait, at the highest priority.
-    pub fn put_back(&mut self, task: Task) {
+    pub(crate) fn put_back(&mut self, task: Task) {
         self.add_task(REQUEUED, task);
     }
 
     /// Adds `count` lost replicas to the under-replicated count without waiting for a scan.
     /// Otherwise the cluster would still look healthy, and an operator might stop a chunk's last
     /// holder.
-    pub fn on_replicas_lost(&mut self, now: Time, count: u64) {
+    pub(crate) fn on_replicas_lost(&mut self, now: Time, count: u64) {
         if let Some(last_backlog) = &mut self.last_backlog {
             last_backlog.weak += count;
         }
@@ -339,7 +339,7 @@ impl Planner {
     }
 
     /// Schedules an early scan, after a task failed or a replica was lost.
-    pub fn schedule_rescan(&mut self, now: Time) {
+    pub(crate) fn schedule_rescan(&mut self, now: Time) {
         self.retry = true;
         if self.position.is_none() {
             self.next = self.next.min(now + RESCAN_INTERVAL);
@@ -348,7 +348,7 @@ impl Planner {
 
     /// Like [`Self::schedule_rescan`], but keeps the pause between scans. Writers can add surplus
     /// replicas all the time.
-    pub fn on_surplus(&mut self, now: Time) {
+    pub(crate) fn on_surplus(&mut self, now: Time) {
         self.retry = true;
         if self.position.is_none() {
             self.next = self.next.min(self.cooldown_until.max(now + RESCAN_INTERVAL));
@@ -358,7 +358,7 @@ impl Planner {
     /// Called with the current value of `Namespace::copied_bytes`. Once as many bytes have been
     /// replicated as the last scan found missing, repair is probably complete. An early scan then
     /// confirms that, because operators and scripts wait for the result.
-    pub fn on_copied(&mut self, bytes: u64) {
+    pub(crate) fn on_copied(&mut self, bytes: u64) {
         let missing = self.last_backlog.map_or(0, |findings| findings.weak_bytes);
         let copied = bytes.saturating_sub(self.copied_before);
         if self.position.is_none()
@@ -379,7 +379,7 @@ impl Planner {
     }
 
     /// Runs one step of the scan, if it is due.
-    pub fn walk(&mut self, now: Time, namespace: &Namespace, local: &LocalNode) {
+    pub(crate) fn walk(&mut self, now: Time, namespace: &Namespace, local: &LocalNode) {
         let map = namespace.map();
         if map.epoch != self.epoch {
             self.epoch = map.epoch;
@@ -545,7 +545,7 @@ impl Planner {
     }
 
     /// Panics if the task queue exceeds its limit.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.tasks.len() <= TASKS_MAX);
     }
 }
@@ -569,7 +569,7 @@ fn remind(
 
 /// Free space that a node needs to take a replica. Rebalancing must leave a margin of free space.
 /// Repairing an under-replicated chunk, or giving a chunk its second zone, may use that margin.
-pub fn space_needed(map: &ClusterMap, node: NodeId, chunk: &PlacedChunk) -> u64 {
+pub(crate) fn space_needed(map: &ClusterMap, node: NodeId, chunk: &PlacedChunk) -> u64 {
     let memory = map.member(node).map_or(0, |member| member.memory);
     let is_under_replicated = count_replicas(map, chunk.holders) < chunk.replicas.needed(map);
     chunk_charge(u64::from(chunk.length))

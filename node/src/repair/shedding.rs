@@ -44,7 +44,12 @@ pub(crate) struct Shedding {
 
 impl Shedding {
     /// Takes note of the node's usage. Returns the pressure that should replace `recorded`.
-    pub fn measure(&mut self, used: u64, memory: u64, recorded: MemoryPressure) -> MemoryPressure {
+    pub(crate) fn measure(
+        &mut self,
+        used: u64,
+        memory: u64,
+        recorded: MemoryPressure,
+    ) -> MemoryPressure {
         let is_recorded = recorded != MemoryPressure::None;
         self.excess = if is_recorded { used.saturating_sub(upload_limit(memory)) } else { 0 };
         self.is_blocked &= self.is_active();
@@ -58,7 +63,7 @@ impl Shedding {
         }
     }
 
-    pub fn is_active(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         self.excess > 0
     }
 

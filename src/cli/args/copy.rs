@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 
-pub const PUT_HELP: &str = "\
+pub(crate) const PUT_HELP: &str = "\
 With -r: if PATH is an existing directory, SRC is copied into it, as with `cp -r`. The exception \
 is a PATH that an earlier `dfs put -r` created from the same SRC: it is updated in place, so \
 repeating a command does not nest a second copy inside the first. `SRC/.` copies only the contents \
@@ -14,7 +14,7 @@ exist only in PATH are kept unless --delete is given.
 A file appears only when it is complete. If the command is killed, the cluster frees the \
 unfinished data when the session ends.";
 
-pub const GET_HELP: &str = "\
+pub(crate) const GET_HELP: &str = "\
 With -r: if DST is an existing directory, PATH is copied into it, as with `cp -r`. The exception \
 is a DST that an earlier `dfs get -r` created from the same PATH: it is updated in place, so \
 repeating a command does not nest a second copy inside the first. `PATH/.` copies only the \
@@ -26,7 +26,7 @@ failure, the command refuses to update DST, which may hold the only remaining co
 It continues if the cluster was restored from a save that has everything that was downloaded.";
 
 #[derive(Args, Clone, Debug, Default)]
-pub struct Options {
+pub(crate) struct Options {
     /// Copy directories recursively and preserve metadata, like `rsync -aHS`
     #[arg(short, long, visible_short_alias = 'R', short_alias = 'a')]
     pub recursive: bool,
@@ -52,7 +52,7 @@ pub struct Options {
 
 impl Options {
     /// clap waives `requires = "recursive"` with `--tar`, because those two conflict.
-    pub fn warn_if_unused(&self) {
+    pub(crate) fn warn_if_unused(&self) {
         let excludes = !self.exclude.is_empty();
         for (name, is_given) in [("delete", self.delete), ("exclude", excludes)] {
             if is_given && self.tar {

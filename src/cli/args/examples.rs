@@ -42,7 +42,7 @@ keygen dfs.secret
 keygen --role client --secret-file dfs.secret client.secret";
 
 /// Appends the subcommand's examples, if it has any.
-pub fn append(command: Command) -> Command {
+pub(crate) fn append(command: Command) -> Command {
     let select = |all: &str| -> String {
         let own = all.lines().filter(|line| line.split(' ').next() == Some(command.get_name()));
         own.map(|line| format!("\n  dfs {line}")).collect()

@@ -20,7 +20,7 @@ const MOUNT_CACHE_BYTES: u64 = 256 << 20;
 /// Options that select the hosts and how to connect to them.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Hosts")]
-pub struct HostOptions {
+pub(crate) struct HostOptions {
     /// Hosts as ssh destinations, such as a,b,user@c:2222 or node[01-16] [default: the hosts of the
     /// current Slurm, PBS, LSF or Grid Engine job]
     #[arg(long, value_name = "HOST,...", value_hint = ValueHint::Hostname)]
@@ -35,11 +35,11 @@ pub struct HostOptions {
 
 /// A command line, split into arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Words(pub Vec<String>);
+pub(crate) struct Words(pub Vec<String>);
 
 /// Options for starting a job's cluster.
 #[derive(Args, Clone, Debug)]
-pub struct Start {
+pub(crate) struct Start {
     /// RAM that each host contributes, such as 8GiB [default: a quarter of its RAM]
     #[arg(long, value_name = "SIZE", value_parser = options::parse_node_memory)]
     pub memory: Option<Size>,
@@ -80,7 +80,7 @@ pub struct Start {
 
 /// Arguments of `dfs up`.
 #[derive(Args, Debug)]
-pub struct Up {
+pub(crate) struct Up {
     #[command(flatten)]
     pub start: Start,
     /// Mount point; must be empty, and is created if missing. With --no-mount, only an optional
@@ -91,7 +91,7 @@ pub struct Up {
 
 impl Up {
     /// The path that identifies the job. Without DIR, each call invents a new one.
-    pub fn choose_directory(&self) -> Result<PathBuf, Failure> {
+    pub(crate) fn choose_directory(&self) -> Result<PathBuf, Failure> {
         if let Some(directory) = &self.directory {
             return absolute(directory);
         }
@@ -102,7 +102,7 @@ impl Up {
 
 /// Arguments of `dfs run`.
 #[derive(Args, Debug)]
-pub struct Run {
+pub(crate) struct Run {
     #[command(flatten)]
     pub up: Up,
     /// Save the files to this local directory after the command has ended, as with `dfs save`
@@ -116,7 +116,7 @@ pub struct Run {
 
 /// Arguments of `dfs down`.
 #[derive(Args, Debug)]
-pub struct Down {
+pub(crate) struct Down {
     #[command(flatten)]
     pub hosts: HostOptions,
     /// First save the files to this local directory, as with `dfs save`
@@ -130,7 +130,7 @@ pub struct Down {
 impl Start {
     /// Refuses the mount and node options that cannot work in a job at `directory`. The programs
     /// check the values themselves.
-    pub fn check_options(&self, directory: &Path) -> Result<(), Failure> {
+    pub(crate) fn check_options(&self, directory: &Path) -> Result<(), Failure> {
         if self.no_mount && !self.mount_arguments().is_empty() {
             warn("-o, --compress and --durable have no effect with --no-mount".into());
         }
@@ -155,7 +155,7 @@ impl Start {
     }
 
     /// Returns the arguments of `dfs-node` that are the same on all hosts.
-    pub fn node_arguments(&self) -> Vec<String> {
+    pub(crate) fn node_arguments(&self) -> Vec<String> {
         let mut arguments = vec![format!("--count={}", self.count)];
         arguments.extend(self.memory.map(|size| format!("--memory={}", size.0)));
         for option in &self.node_options {
@@ -166,7 +166,7 @@ impl Start {
     }
 
     /// Returns the arguments of `dfs-mount` that are the same on all hosts.
-    pub fn mount_arguments(&self) -> Vec<String> {
+    pub(crate) fn mount_arguments(&self) -> Vec<String> {
         let options = self.mount_options.iter().map(|list| format!("-o={list}"));
         let switches = [(self.compress, "--compress"), (self.durable, "--durable")];
         let given = switches.into_iter().filter(|(is_given, _)| *is_given);
@@ -181,7 +181,7 @@ impl Start {
     }
 
     /// Whether the mount options name a log file.
-    pub fn has_mount_log(&self) -> bool {
+    pub(crate) fn has_mount_log(&self) -> bool {
         self.each_mount_option().any(|option| split_option(option).0 == "log-file")
     }
 }
@@ -233,14 +233,14 @@ fn log_file_refusal(file: &str, point: Option<&Path>) -> Option<String> {
 
 impl HostOptions {
     /// Returns the ssh command and its options.
-    pub fn ssh(&self) -> Vec<String> {
+    pub(crate) fn ssh(&self) -> Vec<String> {
         self.ssh.as_ref().map_or(vec!["ssh".into()], |words| words.0.clone())
     }
 }
 
 /// Normalizes the job's directory, so that all hosts and commands identify the job by the same
 /// path.
-pub fn absolute(directory: &Path) -> Result<PathBuf, Failure> {
+pub(crate) fn absolute(directory: &Path) -> Result<PathBuf, Failure> {
     let path = std::path::absolute(directory)
         .map_err(|error| Failure::local(directory.display(), &error))?;
     // Strips any trailing slash.

@@ -2,7 +2,7 @@
 
 pub(crate) mod copy;
 mod examples;
-pub mod job;
+pub(crate) mod job;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -105,7 +105,7 @@ command's exit code, like `sh -e`.";
 #[derive(Debug, Parser)]
 #[command(name = "dfs", about, max_term_width = 100, subcommand_required = true)]
 #[command(version = dfs_runtime::version::version_text(), mut_subcommands = examples::append)]
-pub struct Cli {
+pub(crate) struct Cli {
     #[command(flatten)]
     pub global: Global,
     #[command(subcommand)]
@@ -177,7 +177,7 @@ impl Global {
 
 impl Cli {
     /// Parses this process's arguments, and warns about global options that have no effect.
-    pub fn from_process() -> Result<Cli, clap::Error> {
+    pub(crate) fn from_process() -> Result<Cli, clap::Error> {
         let matches = get_matches(Cli::command(), std::env::args_os().collect())?;
         let inherited = ["named", "secret_file"]
             .map(|id| matches.value_source(id) == Some(ValueSource::EnvVariable));
@@ -209,7 +209,7 @@ fn unused_options(matches: &clap::ArgMatches) -> Vec<String> {
 
 /// The subcommand.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     #[command(flatten)]
     Cluster(ClusterCommand),
     #[command(flatten)]
@@ -222,7 +222,7 @@ pub enum Command {
 /// Commands that need a session with the cluster. Paths refer to the cluster's namespace (`/a/b`)
 /// unless stated otherwise.
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Upload local files and wait until they are replicated (`-` is standard input)
     #[command(after_help = copy::PUT_HELP)]
     Put {
@@ -459,7 +459,7 @@ pub enum ClusterCommand {
 
 /// Commands that need no session with the cluster.
 #[derive(Debug, Subcommand)]
-pub enum LocalCommand {
+pub(crate) enum LocalCommand {
     /// Start a cluster on a set of hosts over ssh, and mount it on all of them
     #[command(after_help = UP_HELP)]
     Up(job::Up),
@@ -507,7 +507,7 @@ pub enum LocalCommand {
 
 /// What a derived key is for.
 #[derive(Clone, Copy, Debug)]
-pub enum KeyRole {
+pub(crate) enum KeyRole {
     Monitor,
     Access(Access),
 }
@@ -521,7 +521,7 @@ fn parse_role(text: &str) -> Result<KeyRole, &'static str> {
 
 /// Subcommands of `dfs debug`.
 #[derive(Debug, Subcommand)]
-pub enum Debug {
+pub(crate) enum Debug {
     /// Flip a bit in one replica of a chunk
     Flip {
         /// Chunk hash, as shown by `dfs locate`
@@ -559,7 +559,7 @@ fn human_readable_flags() -> [Arg; 2] {
 }
 
 /// Parses a command line, and adds tips to the errors for common mistakes.
-pub fn parse<P: Parser>(
+pub(crate) fn parse<P: Parser>(
     words: impl IntoIterator<Item = impl Into<OsString>>,
 ) -> Result<P, clap::Error> {
     let words = words.into_iter().map(Into::into).collect();
@@ -640,7 +640,7 @@ fn with_plain_usage(mut definition: clap::Command) -> clap::Command {
 
 impl ClusterCommand {
     /// Whether the command supports `--json`.
-    pub fn supports_json(&self) -> bool {
+    pub(crate) fn supports_json(&self) -> bool {
         matches!(
             self,
             ClusterCommand::Ls { .. }
@@ -662,13 +662,13 @@ impl ClusterCommand {
     }
 
     /// Whether this is `put -r` or `get -r`.
-    pub fn is_recursive_copy(&self) -> bool {
+    pub(crate) fn is_recursive_copy(&self) -> bool {
         matches!(self, ClusterCommand::Put { options, .. } | ClusterCommand::Get { options, .. }
             if options.recursive)
     }
 
     /// Whether the command only reports on files. It then takes nothing from an unresponsive mount.
-    pub fn inspects_files(&self) -> bool {
+    pub(crate) fn inspects_files(&self) -> bool {
         use ClusterCommand::*;
         match self {
             Ls { .. } | Stat { .. } | Locate { .. } | Du { .. } | Diff { .. } | Fsck => true,
@@ -679,14 +679,14 @@ impl ClusterCommand {
     }
 
     /// Likewise, for the commands that are not about the current files.
-    pub fn ignores_files(&self) -> bool {
+    pub(crate) fn ignores_files(&self) -> bool {
         use ClusterCommand::*;
         matches!(self, Df { .. } | Status { .. } | Sessions | Top | CanStop { .. } | Drain { .. })
             || matches!(self, Restore { check: true, .. })
     }
 
     /// Whether the command works before a new cluster has restored its files.
-    pub fn works_before_restore(&self) -> bool {
+    pub(crate) fn works_before_restore(&self) -> bool {
         use ClusterCommand::{CanStop, Df, Drain, Restore, Shutdown, Top};
         matches!(
             self,
@@ -695,14 +695,14 @@ impl ClusterCommand {
     }
 
     /// Whether the command requires the cluster to have a leader.
-    pub fn needs_leader(&self) -> bool {
+    pub(crate) fn needs_leader(&self) -> bool {
         !matches!(self, ClusterCommand::Status { .. })
     }
 }
 
 impl LocalCommand {
     /// Whether the command supports `--json`.
-    pub fn supports_json(&self) -> bool {
+    pub(crate) fn supports_json(&self) -> bool {
         matches!(self, LocalCommand::Bench(_))
     }
 }

@@ -47,7 +47,7 @@ impl Axis {
 
 /// Draws one bar per workload for each directory except the first. A thin line on each bar shows
 /// the range across rounds.
-pub fn svg(results: &Results) -> String {
+pub(crate) fn svg(results: &Results) -> String {
     let others = 1..results.targets.len();
     let ratios: Vec<Summary> = results
         .workloads

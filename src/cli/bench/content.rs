@@ -8,31 +8,31 @@ use std::io;
 use dfs_proto::random::Random;
 
 /// Size of a small file, and of one page of a large file.
-pub const PAGE: usize = 4096;
+pub(crate) const PAGE: usize = 4096;
 /// I/O size for large files.
-pub const BLOCK: usize = 1 << 20;
+pub(crate) const BLOCK: usize = 1 << 20;
 
 const STAMP: usize = 16;
 
 /// A reusable write buffer for one file.
-pub struct Pages {
+pub(crate) struct Pages {
     bytes: Vec<u8>,
     pub file: u64,
 }
 
 impl Pages {
     /// Creates a buffer of `length` bytes, a multiple of [`PAGE`]. `file` is the ID in its stamps.
-    pub fn new(length: usize, file: u64) -> Self {
+    pub(crate) fn new(length: usize, file: u64) -> Self {
         Pages { bytes: Random::new(file).bytes(length), file }
     }
 
     /// Returns a copy of the buffer with another file ID.
-    pub fn for_file(&self, file: u64) -> Self {
+    pub(crate) fn for_file(&self, file: u64) -> Self {
         Pages { bytes: self.bytes.clone(), file }
     }
 
     /// Stamps the buffer with page numbers starting at `first`, and returns it.
-    pub fn stamped(&mut self, first: u64) -> &[u8] {
+    pub(crate) fn stamped(&mut self, first: u64) -> &[u8] {
         for (page, number) in self.bytes.chunks_mut(PAGE).zip(first..) {
             page[..STAMP].copy_from_slice(&stamp(self.file, number));
         }
@@ -41,7 +41,7 @@ impl Pages {
 }
 
 /// Checks that `bytes` holds consecutive pages of `file`, starting at page `first`.
-pub fn verify(bytes: &[u8], file: u64, first: u64) -> io::Result<()> {
+pub(crate) fn verify(bytes: &[u8], file: u64, first: u64) -> io::Result<()> {
     for (page, number) in bytes.chunks(PAGE).zip(first..) {
         ensure(page.len() == PAGE && page[..STAMP] == stamp(file, number), || {
             format!("read returned wrong data in page {number} of a file")
@@ -51,7 +51,7 @@ pub fn verify(bytes: &[u8], file: u64, first: u64) -> io::Result<()> {
 }
 
 /// Returns an error with the given message unless `condition` holds.
-pub fn ensure(condition: bool, message: impl FnOnce() -> String) -> io::Result<()> {
+pub(crate) fn ensure(condition: bool, message: impl FnOnce() -> String) -> io::Result<()> {
     if condition { Ok(()) } else { Err(io::Error::other(message())) }
 }
 

@@ -10,7 +10,7 @@ use nix::unistd::{SysconfVar, sysconf};
 const SAMPLE_PERIOD: Duration = Duration::from_millis(300);
 
 /// Returns the busy time of all CPUs since boot, in seconds. The resolution is 10 ms.
-pub fn busy_seconds() -> io::Result<f64> {
+pub(crate) fn busy_seconds() -> io::Result<f64> {
     let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.ok_or(io::ErrorKind::Unsupported)? as f64;
     let ticks = busy_ticks(&fs::read_to_string("/proc/stat")?);
     Ok(ticks.ok_or_else(|| io::Error::other("cannot parse /proc/stat"))? / ticks_per_second)
@@ -18,7 +18,7 @@ pub fn busy_seconds() -> io::Result<f64> {
 
 /// Measures the background load: the average number of busy CPUs while this process sleeps.
 #[allow(clippy::disallowed_methods)] // Sleeps in real time.
-pub fn background_load() -> io::Result<f64> {
+pub(crate) fn background_load() -> io::Result<f64> {
     let before = busy_seconds()?;
     std::thread::sleep(SAMPLE_PERIOD);
     Ok((busy_seconds()? - before) / SAMPLE_PERIOD.as_secs_f64())

@@ -11,7 +11,7 @@ use super::shared::for_each_file;
 use super::trees::{count, expect_files, unpack};
 use crate::interrupt;
 
-pub fn clone(run: &mut Run) -> io::Result<()> {
+pub(crate) fn clone(run: &mut Run) -> io::Result<()> {
     let repository = fixture_repository(run)?;
     let files = run.plan.tree.files.len() as u64;
     while run.should_continue() {
@@ -31,7 +31,7 @@ fn clone_into(mut git: Command, repository: &Path, into: &Path) -> io::Result<()
     wait_for_success(git.arg(repository).arg(into).spawn()?)
 }
 
-pub fn add(run: &mut Run) -> io::Result<()> {
+pub(crate) fn add(run: &mut Run) -> io::Result<()> {
     configure(run)?;
     while run.should_continue() {
         let tree = run.directory.join("added");
@@ -52,7 +52,7 @@ pub fn add(run: &mut Run) -> io::Result<()> {
 
 /// Measures `git checkout .` in a clone that was created and then modified through a second mount
 /// of the same directory (`--also`).
-pub fn checkout(run: &mut Run) -> io::Result<()> {
+pub(crate) fn checkout(run: &mut Run) -> io::Result<()> {
     let repository = fixture_repository(run)?;
     let files = run.plan.tree.files.len() as u64;
     let change = |path: &Path| OpenOptions::new().append(true).open(path)?.write_all(b"more\n");

@@ -17,11 +17,11 @@ const PAGES_PER_BLOCK: u64 = (BLOCK / PAGE) as u64;
 /// Number of pages that each random reader reads before its sequence repeats.
 const RANDOM_READS: u64 = 4096;
 
-pub fn write(run: &mut Run) -> io::Result<()> {
+pub(crate) fn write(run: &mut Run) -> io::Result<()> {
     write_streams(run, 1, FILES * run.plan.sizes.blocks)
 }
 
-pub fn write_4(run: &mut Run) -> io::Result<()> {
+pub(crate) fn write_4(run: &mut Run) -> io::Result<()> {
     write_streams(run, FILES, run.plan.sizes.blocks)
 }
 
@@ -67,7 +67,7 @@ fn fixture_files(run: &Run) -> io::Result<Vec<File>> {
 }
 
 /// Reads all files one after the other.
-pub fn read(run: &mut Run) -> io::Result<()> {
+pub(crate) fn read(run: &mut Run) -> io::Result<()> {
     let files = fixture_files(run)?;
     let blocks = run.plan.sizes.blocks;
     run.repeat_reads(1, FILES * blocks, |_| {
@@ -80,7 +80,7 @@ pub fn read(run: &mut Run) -> io::Result<()> {
 }
 
 /// Reads the files in parallel, one stream per file.
-pub fn read_4(run: &mut Run) -> io::Result<()> {
+pub(crate) fn read_4(run: &mut Run) -> io::Result<()> {
     let files = fixture_files(run)?;
     run.repeat_reads(FILES, run.plan.sizes.blocks, |stream| {
         let mut buffer = vec![0; BLOCK];
@@ -89,11 +89,11 @@ pub fn read_4(run: &mut Run) -> io::Result<()> {
     })
 }
 
-pub fn random(run: &mut Run) -> io::Result<()> {
+pub(crate) fn random(run: &mut Run) -> io::Result<()> {
     read_randomly(run, 1)
 }
 
-pub fn random_16(run: &mut Run) -> io::Result<()> {
+pub(crate) fn random_16(run: &mut Run) -> io::Result<()> {
     read_randomly(run, 16)
 }
 

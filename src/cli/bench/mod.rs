@@ -8,7 +8,7 @@ mod content;
 mod cpu;
 mod git;
 mod large;
-pub mod options;
+pub(crate) mod options;
 mod results;
 mod run;
 mod scratch;
@@ -19,7 +19,7 @@ mod source_tree;
 mod synced;
 mod table;
 mod trees;
-pub mod workloads;
+pub(crate) mod workloads;
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Write};
@@ -42,7 +42,7 @@ use crate::host::local_file::LocalFile;
 use crate::interrupt;
 
 /// Runs the benchmark and returns the text to print.
-pub fn run(options: &Options, json: bool) -> Result<String, Failure> {
+pub(crate) fn run(options: &Options, json: bool) -> Result<String, Failure> {
     let directories = match options.directories.as_slice() {
         [] => vec![PathBuf::from(".")],
         given => given.to_vec(),

@@ -12,7 +12,7 @@ const ROUNDS_QUICK: u16 = 3;
 /// Command-line options of `dfs bench`.
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Measurement")]
-pub struct Options {
+pub(crate) struct Options {
     /// Directories to compare: a dfs mount, a disk, NFS, /dev/shm, ... [default: the current one]
     #[arg(value_name = "DIR", help_heading = None)]
     pub directories: Vec<PathBuf>,
@@ -40,11 +40,11 @@ pub struct Options {
 }
 
 impl Options {
-    pub fn rounds(&self) -> u16 {
+    pub(crate) fn rounds(&self) -> u16 {
         self.rounds.unwrap_or(if self.quick { ROUNDS_QUICK } else { ROUNDS })
     }
 
-    pub fn is_selected(&self, workload: &Workload) -> bool {
+    pub(crate) fn is_selected(&self, workload: &Workload) -> bool {
         let is_wanted =
             self.only.is_empty() || self.only.iter().any(|selected| selected.name == workload.name);
         is_wanted && (!workload.is_shared || !self.also.is_empty())

@@ -13,7 +13,7 @@ use crate::output::format::put_name;
 const MEGABYTES: f64 = 1.048576;
 
 /// The results of all workloads in all directories.
-pub struct Results {
+pub(crate) struct Results {
     pub rounds: u16,
     pub quick: bool,
     pub cold: bool,
@@ -28,7 +28,7 @@ pub struct Results {
 }
 
 /// A directory under test.
-pub struct Target {
+pub(crate) struct Target {
     pub path: PathBuf,
     /// File system type, such as `ext4`.
     pub file_system: String,
@@ -37,7 +37,7 @@ pub struct Target {
 }
 
 /// The results of one workload.
-pub struct WorkloadResult {
+pub(crate) struct WorkloadResult {
     pub workload: &'static Workload,
     /// Indexed by directory, then by round.
     pub samples: Vec<Vec<Sample>>,
@@ -45,7 +45,7 @@ pub struct WorkloadResult {
 
 /// Median, minimum and maximum of a set of values.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Summary {
+pub(crate) struct Summary {
     pub median: f64,
     pub min: f64,
     pub max: f64,
@@ -53,7 +53,7 @@ pub struct Summary {
 
 impl Summary {
     /// `values` must not be empty.
-    pub fn of(mut values: Vec<f64>) -> Self {
+    pub(crate) fn of(mut values: Vec<f64>) -> Self {
         values.sort_by(f64::total_cmp);
         let half = values.len() / 2;
         let last = values.len() - 1;
@@ -66,7 +66,7 @@ impl Summary {
     }
 
     /// The largest deviation from the median, as a fraction of the median.
-    pub fn spread(&self) -> f64 {
+    pub(crate) fn spread(&self) -> f64 {
         (self.max - self.median).max(self.median - self.min) / self.median
     }
 
@@ -77,14 +77,14 @@ impl Summary {
 
 impl WorkloadResult {
     /// Operations or megabytes per second.
-    pub fn speed(&self, target: usize) -> Summary {
+    pub(crate) fn speed(&self, target: usize) -> Summary {
         let samples = self.samples[target].iter();
         Summary::of(samples.map(|sample| self.amount(sample) / sample.seconds).collect())
     }
 
     /// CPU time in microseconds per operation or seconds per gigabyte. Computed over all rounds,
     /// because the kernel's CPU accounting is coarse.
-    pub fn cpu(&self, target: usize) -> f64 {
+    pub(crate) fn cpu(&self, target: usize) -> f64 {
         let samples = &self.samples[target];
         let seconds: f64 = samples.iter().map(|sample| sample.cpu_seconds).sum();
         let amount: f64 = samples.iter().map(|sample| self.amount(sample)).sum();
@@ -94,7 +94,7 @@ impl WorkloadResult {
 
     /// Speed of the first directory relative to `target`. The ratio is taken within each round,
     /// which cancels out most drift in the machine's speed.
-    pub fn ratio(&self, target: usize) -> Summary {
+    pub(crate) fn ratio(&self, target: usize) -> Summary {
         let speed = |sample: &Sample| self.amount(sample) / sample.seconds;
         let rounds = self.samples[0].iter().zip(&self.samples[target]);
         Summary::of(rounds.map(|(first, this)| speed(first) / speed(this)).collect())
@@ -138,7 +138,7 @@ impl WorkloadResult {
 impl Results {
     /// The output of `dfs bench --json`. Each workload lists its directories in the same order as
     /// the top-level `directories` array.
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let target = |target: &Target| {
             let mut value = json!({ "file_system": target.file_system });
             put_name(&mut value, "path", target.path.as_os_str().as_bytes());

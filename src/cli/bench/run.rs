@@ -15,7 +15,7 @@ use crate::interrupt;
 
 /// Duration and data sizes of the workloads.
 #[derive(Clone, Copy, Debug)]
-pub struct Sizes {
+pub(crate) struct Sizes {
     /// A workload is repeated for this long.
     pub time: Duration,
     /// Number of files used by `read-small`, `stat` and `list`.
@@ -29,14 +29,14 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    pub const FULL: Sizes = Sizes {
+    pub(crate) const FULL: Sizes = Sizes {
         time: Duration::from_millis(500),
         files: 1000,
         created_max: 20_000,
         blocks: 64,
         tree_files: 1500,
     };
-    pub const QUICK: Sizes = Sizes {
+    pub(crate) const QUICK: Sizes = Sizes {
         time: Duration::from_millis(100),
         files: 200,
         created_max: 2000,
@@ -46,7 +46,7 @@ impl Sizes {
 }
 
 /// Settings shared by all measurements.
-pub struct Plan {
+pub(crate) struct Plan {
     pub sizes: Sizes,
     pub tree: SourceTree,
     /// The `--tar` archive, which replaces the built-in tree.
@@ -57,7 +57,7 @@ pub struct Plan {
 
 /// The result of one measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Sample {
+pub(crate) struct Sample {
     pub operations: u64,
     pub seconds: f64,
     /// System-wide CPU time.
@@ -65,7 +65,7 @@ pub struct Sample {
 }
 
 /// A measurement in progress.
-pub struct Run<'a> {
+pub(crate) struct Run<'a> {
     pub plan: &'a Plan,
     /// Working directory, initially empty and private to this measurement.
     pub directory: PathBuf,
@@ -81,20 +81,20 @@ pub struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    pub fn new(plan: &'a Plan, directory: PathBuf, fixtures: PathBuf, seed: u64) -> Self {
+    pub(crate) fn new(plan: &'a Plan, directory: PathBuf, fixtures: PathBuf, seed: u64) -> Self {
         let sample = Sample::default();
         Run { plan, directory, fixtures, remote: None, seed, sample, started: None }
     }
 
     /// [`Run::directory`] on another mount.
-    pub fn remote(&self) -> io::Result<PathBuf> {
+    pub(crate) fn remote(&self) -> io::Result<PathBuf> {
         self.remote.clone().ok_or_else(|| io::Error::other("there is no other mount"))
     }
 
     /// Whether the workload should run another iteration. Always true on the first call. Stops when
     /// the timed work reaches [`Sizes::time`], or when the total time, including untimed setup,
     /// reaches three times that.
-    pub fn should_continue(&mut self) -> bool {
+    pub(crate) fn should_continue(&mut self) -> bool {
         let time = self.plan.sizes.time;
         let now = clock::now();
         let started = *self.started.get_or_insert(now);
@@ -104,7 +104,7 @@ impl<'a> Run<'a> {
     /// Times `work`, which returns the number of operations it performed. Dirty data from earlier
     /// work is flushed first. The CPU time, but not the elapsed time, includes flushing the data
     /// that `work` left buffered.
-    pub fn timed(&mut self, work: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
+    pub(crate) fn timed(&mut self, work: impl FnOnce() -> io::Result<u64>) -> io::Result<()> {
         interrupt::check_io()?;
         write_back(&self.directory)?;
         let cpu = cpu::busy_seconds()?;
@@ -119,7 +119,7 @@ impl<'a> Run<'a> {
     /// Times an operation that each of `threads` threads repeats until the time is up, at most
     /// `max_operations` times. `start` sets up a thread and returns its operation, which is called
     /// with the index 0, 1, 2 and so on.
-    pub fn repeat<F: FnMut(u64) -> io::Result<()>>(
+    pub(crate) fn repeat<F: FnMut(u64) -> io::Result<()>>(
         &mut self,
         threads: u64,
         max_operations: u64,
@@ -131,7 +131,7 @@ impl<'a> Run<'a> {
 
     /// Like [`Run::repeat`], for reads. The indexes `0..count` make one pass over the data. A warm
     /// run makes an untimed pass first. A cold run drops the caches and makes at most one pass.
-    pub fn repeat_reads<F: FnMut(u64) -> io::Result<()>>(
+    pub(crate) fn repeat_reads<F: FnMut(u64) -> io::Result<()>>(
         &mut self,
         threads: u64,
         count: u64,
@@ -152,7 +152,7 @@ impl<'a> Run<'a> {
 
 /// Runs an operation in several threads as described at [`Run::repeat`], without timing it. Returns
 /// the total number of operations.
-pub fn in_threads<F: FnMut(u64) -> io::Result<()>>(
+pub(crate) fn in_threads<F: FnMut(u64) -> io::Result<()>>(
     threads: u64,
     max_operations: u64,
     end: Time,
@@ -188,7 +188,7 @@ fn sum_over_threads(
 
 /// Flushes the file system's dirty data. `syncfs` never reaches a FUSE server, and not every file
 /// system supports `fsync` on a directory, so this tries both and ignores their errors.
-pub fn write_back(directory: &Path) -> io::Result<()> {
+pub(crate) fn write_back(directory: &Path) -> io::Result<()> {
     let directory = File::open(directory)?;
     let _ = directory.sync_all();
     let _ = nix::unistd::syncfs(&directory);
@@ -196,6 +196,6 @@ pub fn write_back(directory: &Path) -> io::Result<()> {
 }
 
 /// Drops the kernel's page, dentry and inode caches.
-pub fn drop_caches() -> io::Result<()> {
+pub(crate) fn drop_caches() -> io::Result<()> {
     fs::write("/proc/sys/vm/drop_caches", "3")
 }

@@ -8,12 +8,12 @@ use super::results::Target;
 use crate::failure::{Failure, error_text};
 
 /// A directory `.dfs-bench-PID` inside a directory under test. Removed on drop.
-pub struct Scratch {
+pub(crate) struct Scratch {
     path: PathBuf,
 }
 
 impl Scratch {
-    pub fn new(parent: &Path) -> Result<Self, Failure> {
+    pub(crate) fn new(parent: &Path) -> Result<Self, Failure> {
         let fail = |error| Failure::local(format!("cannot write to {}", parent.display()), &error);
         // Absolute, because git changes its working directory.
         let parent = fs::canonicalize(parent).map_err(fail)?;
@@ -30,12 +30,12 @@ impl Scratch {
         unreachable!("the sequence of names is infinite")
     }
 
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
     /// Returns this directory's path on the second mount (`--also`), if there is one.
-    pub fn remote_path(&self, target: &Target) -> Result<Option<PathBuf>, Failure> {
+    pub(crate) fn remote_path(&self, target: &Target) -> Result<Option<PathBuf>, Failure> {
         let Some(also) = &target.also else { return Ok(None) };
         let remote = also.join(self.path.file_name().expect("path ends in a file name"));
         if remote.is_dir() {

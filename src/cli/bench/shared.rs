@@ -31,14 +31,14 @@ const POLL_FACTOR: u32 = 2;
 /// Size of the records that the two mounts interleave in one file.
 const RECORD_BYTES: u64 = 16;
 
-pub fn remove(run: &mut Run) -> io::Result<()> {
+pub(crate) fn remove(run: &mut Run) -> io::Result<()> {
     let is_gone = |remote: &Path| {
         ensure(File::open(remote).is_err(), || "removed tree still exists".to_string())
     };
     on_trees(run, |local| fs::remove_dir_all(local), is_gone)
 }
 
-pub fn touch(run: &mut Run) -> io::Result<()> {
+pub(crate) fn touch(run: &mut Run) -> io::Result<()> {
     let touch = |path: &Path| {
         let now = TimeSpec::UTIME_NOW;
         Ok(utimensat(AT_FDCWD, path, &now, &now, UtimensatFlags::FollowSymlink)?)
@@ -52,7 +52,7 @@ pub fn touch(run: &mut Run) -> io::Result<()> {
     on_trees(run, |local| for_each_file(local, &touch), |remote| for_each_file(remote, &is_touched))
 }
 
-pub fn chmod(run: &mut Run) -> io::Result<()> {
+pub(crate) fn chmod(run: &mut Run) -> io::Result<()> {
     let chmod = |path: &Path| fs::set_permissions(path, Permissions::from_mode(MODE));
     let is_set = |path: &Path| {
         let mode = File::open(path)?.metadata()?.permissions().mode() & 0o777;
@@ -61,7 +61,7 @@ pub fn chmod(run: &mut Run) -> io::Result<()> {
     on_trees(run, |local| for_each_file(local, &chmod), |remote| for_each_file(remote, &is_set))
 }
 
-pub fn copy(run: &mut Run) -> io::Result<()> {
+pub(crate) fn copy(run: &mut Run) -> io::Result<()> {
     let into = run.directory.join("copy");
     let copy = |local: &Path| copy_tree(local, &into).map(|_| ());
     on_trees(run, copy, |remote| {
@@ -96,7 +96,10 @@ fn on_trees(
 }
 
 /// Calls `work` for every regular file below `directory`.
-pub fn for_each_file(directory: &Path, work: &impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+pub(crate) fn for_each_file(
+    directory: &Path,
+    work: &impl Fn(&Path) -> io::Result<()>,
+) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         interrupt::check_io()?;
         let entry = entry?;
@@ -110,7 +113,7 @@ pub fn for_each_file(directory: &Path, work: &impl Fn(&Path) -> io::Result<()>) 
     Ok(())
 }
 
-pub fn open(run: &mut Run) -> io::Result<()> {
+pub(crate) fn open(run: &mut Run) -> io::Result<()> {
     let local = run.directory.clone();
     let remote = run.remote()?;
     let seed = run.seed;
@@ -129,7 +132,7 @@ pub fn open(run: &mut Run) -> io::Result<()> {
 }
 
 /// Appends to a log while the other mount polls its size, like `ls -l`.
-pub fn log(run: &mut Run) -> io::Result<()> {
+pub(crate) fn log(run: &mut Run) -> io::Result<()> {
     write_log(run, |path| {
         let path = path.to_path_buf();
         Ok(move || fs::metadata(&path).map(|found| found.len()))
@@ -137,7 +140,7 @@ pub fn log(run: &mut Run) -> io::Result<()> {
 }
 
 /// Appends to a log while the other mount follows it, like `tail -f`.
-pub fn tail(run: &mut Run) -> io::Result<()> {
+pub(crate) fn tail(run: &mut Run) -> io::Result<()> {
     write_log(run, |path| {
         let mut log = File::open(path)?;
         let mut new = Vec::new();
@@ -199,7 +202,7 @@ fn write_log<F: FnMut() -> io::Result<u64>>(
 }
 
 /// Both mounts write interleaved, non-overlapping records to one file.
-pub fn interleaved_writes(run: &mut Run) -> io::Result<()> {
+pub(crate) fn interleaved_writes(run: &mut Run) -> io::Result<()> {
     let paths = [run.directory.join("records"), run.remote()?.join("records")];
     File::create(&paths[0])?;
     run.repeat(2, u64::MAX, |thread| {

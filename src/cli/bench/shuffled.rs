@@ -51,27 +51,27 @@ impl Item {
     }
 }
 
-pub fn stat(run: &mut Run) -> io::Result<()> {
+pub(crate) fn stat(run: &mut Run) -> io::Result<()> {
     let set = DataSet::small(run);
     visit(run, set, set.files, |item| item.verify_length(fs::metadata(&item.path)?.len()))
 }
 
-pub fn read(run: &mut Run) -> io::Result<()> {
+pub(crate) fn read(run: &mut Run) -> io::Result<()> {
     let set = DataSet::small(run);
     visit(run, set, set.files, Item::read)
 }
 
-pub fn images(run: &mut Run) -> io::Result<()> {
+pub(crate) fn images(run: &mut Run) -> io::Result<()> {
     let set = DataSet { files: run.plan.sizes.files / 2, file_bytes: IMAGE_BYTES, is_listed: true };
     visit(run, set, set.files, Item::read)
 }
 
-pub fn rename(run: &mut Run) -> io::Result<()> {
+pub(crate) fn rename(run: &mut Run) -> io::Result<()> {
     let set = DataSet::small(run);
     visit(run, set, set.files, |item| fs::rename(&item.path, item.path.with_extension("done")))
 }
 
-pub fn unlink(run: &mut Run) -> io::Result<()> {
+pub(crate) fn unlink(run: &mut Run) -> io::Result<()> {
     let set = DataSet::small(run);
     visit(run, set, 0, |item| fs::remove_file(&item.path))
 }

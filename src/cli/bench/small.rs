@@ -14,11 +14,11 @@ const FILES_PER_DIRECTORY: u64 = 1000;
 /// Number of files that `rename` moves back and forth.
 const RENAMED: u64 = 100;
 
-pub fn create(run: &mut Run) -> io::Result<()> {
+pub(crate) fn create(run: &mut Run) -> io::Result<()> {
     create_in_threads(run, 1)
 }
 
-pub fn create_8(run: &mut Run) -> io::Result<()> {
+pub(crate) fn create_8(run: &mut Run) -> io::Result<()> {
     create_in_threads(run, 8)
 }
 
@@ -46,7 +46,7 @@ fn create_file(path: &Path, content: &[u8]) -> io::Result<()> {
     OpenOptions::new().write(true).create_new(true).open(path)?.write_all(content)
 }
 
-pub fn unlink(run: &mut Run) -> io::Result<()> {
+pub(crate) fn unlink(run: &mut Run) -> io::Result<()> {
     let mut files = run.plan.sizes.files;
     let mut page = Pages::new(PAGE, run.seed);
     while run.should_continue() {
@@ -70,7 +70,7 @@ pub fn unlink(run: &mut Run) -> io::Result<()> {
     ensure(left == 0, || format!("{left} files are left"))
 }
 
-pub fn mkdir(run: &mut Run) -> io::Result<()> {
+pub(crate) fn mkdir(run: &mut Run) -> io::Result<()> {
     let root = run.directory.clone();
     run.repeat(1, u64::MAX, |_| {
         Ok(|index| {
@@ -83,7 +83,7 @@ pub fn mkdir(run: &mut Run) -> io::Result<()> {
     ensure(left == 0, || format!("{left} directories are left"))
 }
 
-pub fn rename(run: &mut Run) -> io::Result<()> {
+pub(crate) fn rename(run: &mut Run) -> io::Result<()> {
     let root = run.directory.clone();
     let paths: Vec<[PathBuf; 2]> = (0..RENAMED)
         .map(|index| [root.join(format!("one{index}")), root.join(format!("two{index}"))])
@@ -118,7 +118,7 @@ fn fixture_files(run: &Run) -> io::Result<PathBuf> {
     Ok(directory)
 }
 
-pub fn stat(run: &mut Run) -> io::Result<()> {
+pub(crate) fn stat(run: &mut Run) -> io::Result<()> {
     let directory = fixture_files(run)?;
     run.repeat_reads(1, run.plan.sizes.files, |_| {
         Ok(|index| verify_length(&fs::metadata(directory.join(format!("f{index}")))?))
@@ -129,7 +129,7 @@ fn verify_length(found: &fs::Metadata) -> io::Result<()> {
     ensure(found.len() == PAGE as u64, || format!("wrong file size: {} bytes", found.len()))
 }
 
-pub fn list(run: &mut Run) -> io::Result<()> {
+pub(crate) fn list(run: &mut Run) -> io::Result<()> {
     let directory = fixture_files(run)?;
     let files = run.plan.sizes.files;
     run.repeat_reads(1, files, |_| {
@@ -146,7 +146,7 @@ pub fn list(run: &mut Run) -> io::Result<()> {
     })
 }
 
-pub fn read_small(run: &mut Run) -> io::Result<()> {
+pub(crate) fn read_small(run: &mut Run) -> io::Result<()> {
     let directory = fixture_files(run)?;
     run.repeat_reads(1, run.plan.sizes.files, |_| {
         let mut content = Vec::with_capacity(2 * PAGE);

@@ -11,7 +11,7 @@ const DEPTH_MAX: usize = 6;
 const LENGTH_MAX: usize = 256 << 10;
 
 /// In-memory description of the source tree.
-pub struct SourceTree {
+pub(crate) struct SourceTree {
     /// Parents come before their children.
     pub directories: Vec<PathBuf>,
     pub files: Vec<SourceFile>,
@@ -19,7 +19,7 @@ pub struct SourceTree {
     text: Vec<u8>,
 }
 
-pub struct SourceFile {
+pub(crate) struct SourceFile {
     pub path: PathBuf,
     pub mode: u32,
     length: usize,
@@ -27,7 +27,7 @@ pub struct SourceFile {
 }
 
 impl SourceTree {
-    pub fn new(files: usize) -> Self {
+    pub(crate) fn new(files: usize) -> Self {
         let mut random = Random::new(files as u64);
         let mut directories = vec![PathBuf::from("project")];
         while directories.len() * FILES_PER_DIRECTORY < files {
@@ -57,7 +57,7 @@ impl SourceTree {
 
     /// Fills `buffer` with a file's data. The first line is `salt`, which makes each copy of the
     /// tree unique.
-    pub fn content(&self, file: &SourceFile, salt: u64, buffer: &mut Vec<u8>) {
+    pub(crate) fn content(&self, file: &SourceFile, salt: u64, buffer: &mut Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(format!("{salt:016x}\n").as_bytes());
         buffer.extend_from_slice(&self.text[file.offset..file.offset + file.length]);

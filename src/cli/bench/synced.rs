@@ -9,7 +9,7 @@ use super::run::Run;
 
 const PAGES: u64 = (BLOCK / PAGE) as u64;
 
-pub fn overwrite(run: &mut Run) -> io::Result<()> {
+pub(crate) fn overwrite(run: &mut Run) -> io::Result<()> {
     let file = new_file(run, "data", &mut Pages::new(BLOCK, run.seed))?;
     let seed = run.seed + 1;
     run.repeat(1, u64::MAX, |_| {
@@ -23,7 +23,7 @@ pub fn overwrite(run: &mut Run) -> io::Result<()> {
     verify_page(&file, seed, 0)
 }
 
-pub fn append(run: &mut Run) -> io::Result<()> {
+pub(crate) fn append(run: &mut Run) -> io::Result<()> {
     let file = new_file(run, "log", &mut Pages::new(0, 0))?;
     let seed = run.seed;
     run.repeat(1, u64::MAX, |_| {
@@ -40,7 +40,7 @@ pub fn append(run: &mut Run) -> io::Result<()> {
 }
 
 /// Mimics a one-row SQLite update, which first saves the old page in a rollback journal.
-pub fn transaction(run: &mut Run) -> io::Result<()> {
+pub(crate) fn transaction(run: &mut Run) -> io::Result<()> {
     let database = new_file(run, "database", &mut Pages::new(BLOCK, run.seed))?;
     let journal = run.directory.join("database-journal");
     let seed = run.seed + 1;

@@ -9,7 +9,7 @@ use crate::output::format::aligned_table;
 const BACKGROUND_LOAD_MAX: f64 = 0.2;
 
 /// Formats the results as tables with a legend.
-pub fn text(results: &Results) -> String {
+pub(crate) fn text(results: &Results) -> String {
     let mut text = match results.rounds {
         1 => "1 round".to_string(),
         rounds => format!("{rounds} rounds"),
@@ -99,7 +99,7 @@ fn row(result: &WorkloadResult) -> Vec<String> {
 
 /// Formats a number with about three digits, or its whole integer part: `0.012`, `1.23`, `12.3`,
 /// `1,234`.
-pub fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     let digits = match value {
         _ if value >= 99.95 => 0,
         _ if value >= 9.995 => 1,

@@ -21,7 +21,7 @@ const COPY_BUFFER_BYTES: usize = 128 << 10;
 /// Maximum number of trees that `remove` deletes in one timed batch.
 const BATCH_TREES_MAX: u64 = 8;
 
-pub fn untar(run: &mut Run) -> io::Result<()> {
+pub(crate) fn untar(run: &mut Run) -> io::Result<()> {
     let plan = run.plan;
     let files = count(&fixture_tree(run)?)?;
     while run.should_continue() {
@@ -35,7 +35,7 @@ pub fn untar(run: &mut Run) -> io::Result<()> {
     Ok(())
 }
 
-pub fn copy(run: &mut Run) -> io::Result<()> {
+pub(crate) fn copy(run: &mut Run) -> io::Result<()> {
     let from = fixture_tree(run)?;
     let files = count(&from)?;
     while run.should_continue() {
@@ -47,7 +47,7 @@ pub fn copy(run: &mut Run) -> io::Result<()> {
     Ok(())
 }
 
-pub fn remove(run: &mut Run) -> io::Result<()> {
+pub(crate) fn remove(run: &mut Run) -> io::Result<()> {
     let mut trees = 1;
     while run.should_continue() {
         let roots: Vec<PathBuf> =
@@ -67,7 +67,7 @@ pub fn remove(run: &mut Run) -> io::Result<()> {
 }
 
 /// Counts all entries below `directory` that are not directories.
-pub fn count(directory: &Path) -> io::Result<u64> {
+pub(crate) fn count(directory: &Path) -> io::Result<u64> {
     let mut files = 0;
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -76,7 +76,7 @@ pub fn count(directory: &Path) -> io::Result<u64> {
     Ok(files)
 }
 
-pub fn expect_files(directory: &Path, expected: u64) -> io::Result<()> {
+pub(crate) fn expect_files(directory: &Path, expected: u64) -> io::Result<()> {
     let found = count(directory)?;
     ensure(found == expected, || format!("found {found} files, expected {expected}"))
 }
@@ -93,7 +93,7 @@ fn fixture_tree(run: &Run) -> io::Result<PathBuf> {
 
 /// Unpacks the `--tar` archive, or else writes the built-in tree with the system calls that `tar`
 /// would use.
-pub fn unpack(plan: &Plan, into: &Path, salt: u64) -> io::Result<()> {
+pub(crate) fn unpack(plan: &Plan, into: &Path, salt: u64) -> io::Result<()> {
     if let Some(archive) = &plan.archive {
         let status = Command::new("tar").arg("xf").arg(archive).arg("-C").arg(into).status()?;
         interrupt::check_io()?;
@@ -122,7 +122,7 @@ pub fn unpack(plan: &Plan, into: &Path, salt: u64) -> io::Result<()> {
 }
 
 /// Copies a directory as `cp -r` does. Returns the number of files.
-pub fn copy_tree(from: &Path, into: &Path) -> io::Result<u64> {
+pub(crate) fn copy_tree(from: &Path, into: &Path) -> io::Result<u64> {
     copy_with(from, into, &mut vec![0; COPY_BUFFER_BYTES])
 }
 

@@ -8,7 +8,7 @@ use super::{git, large, shared, shuffled, small, synced, trees};
 
 /// The unit of a workload's throughput.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unit {
+pub(crate) enum Unit {
     /// Operations per second.
     Operations,
     /// Megabytes per second. An operation moves 1 MiB.
@@ -17,7 +17,7 @@ pub enum Unit {
 
 /// A workload and its description.
 #[derive(Debug)]
-pub struct Workload {
+pub(crate) struct Workload {
     pub name: &'static str,
     /// One-line description for `--help` and the results table.
     pub about: &'static str,
@@ -56,7 +56,7 @@ const fn megabytes(
 }
 
 /// All workloads, in the order in which they run.
-pub const ALL: &[Workload] = &[
+pub(crate) const ALL: &[Workload] = &[
     operations("create", "create, write and close a file of 4 KiB", small::create),
     operations("create-8", "create files of 4 KiB in 8 threads", small::create_8),
     operations("untar", "unpack a file of a source tree", trees::untar),
@@ -109,14 +109,14 @@ pub const ALL: &[Workload] = &[
 ];
 
 /// Finds a workload by its name.
-pub fn find(name: &str) -> Result<&'static Workload, String> {
+pub(crate) fn find(name: &str) -> Result<&'static Workload, String> {
     ALL.iter()
         .find(|workload| workload.name == name)
         .ok_or_else(|| "no such workload; `dfs bench --help` lists them".to_string())
 }
 
 /// Lists all workloads for `--help`.
-pub fn help() -> String {
+pub(crate) fn help() -> String {
     let line = |workload: &Workload| format!("  {:<15}  {}\n", workload.name, workload.about);
     format!(
         "Workloads (shared-* require --also):\n{}\n\

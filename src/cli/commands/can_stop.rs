@@ -19,11 +19,11 @@ use crate::interrupt;
 use crate::store::Store;
 
 /// Status polling interval while waiting for fresh heartbeats or chunk counts.
-pub const HEARTBEAT_POLL: Duration = Duration::from_millis(50);
+pub(crate) const HEARTBEAT_POLL: Duration = Duration::from_millis(50);
 
 /// How the node will be stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Stop {
+pub(crate) enum Stop {
     /// It may be killed.
     Immediate,
     /// It first hands over its chunks, so it may hold their only replica.
@@ -36,7 +36,12 @@ pub enum Stop {
 /// Another node may have just died without the leader noticing. This therefore waits, up to
 /// `timeout`, until every other node has acknowledged a heartbeat since the command started. It
 /// also waits for lagging voters to catch up.
-pub fn run(store: &Store, name: &str, stop: Stop, timeout: Duration) -> Result<String, Failure> {
+pub(crate) fn run(
+    store: &Store,
+    name: &str,
+    stop: Stop,
+    timeout: Duration,
+) -> Result<String, Failure> {
     let started = Instant::now();
     let mut timeout = Timeout::new(timeout);
     let sessions = store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
@@ -66,7 +71,7 @@ pub fn run(store: &Store, name: &str, stop: Stop, timeout: Duration) -> Result<S
 
 /// Fetches the status report. Fails unless it comes from the leader, because other nodes' reports
 /// are incomplete.
-pub fn leader_report(store: &Store) -> Result<StatusReport, Failure> {
+pub(crate) fn leader_report(store: &Store) -> Result<StatusReport, Failure> {
     let report = store.report().map_err(|error| Failure::status("status", error.status))?;
     if !report.from_leader {
         return Err(Failure::new("the cluster has no leader now; try again in a few seconds"));
@@ -117,7 +122,7 @@ fn unconfirmed_member<'a>(
 /// Returns an explanation if stopping the node would lose quorum. Draining voters do not count,
 /// because they can leave at any moment. During a membership change (joint consensus), both voter
 /// sets need a quorum.
-pub fn quorum_blocker(report: &StatusReport, member: &MemberReport) -> Option<String> {
+pub(crate) fn quorum_blocker(report: &StatusReport, member: &MemberReport) -> Option<String> {
     let node = member.member.id;
     let stays = |voter: &&NodeId| {
         let mut others = report.members.iter().filter(|other| other.member.id != node);
@@ -196,7 +201,7 @@ fn stop_blocker(report: &StatusReport, member: &MemberReport, stop: Stop) -> Opt
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use dfs_proto::cluster::map::Member;
     use dfs_proto::types::{Address, ClusterId, Epoch, Term};
     use dfs_proto::wire::message::{RecoveryState, RepairReport};
@@ -232,7 +237,7 @@ pub mod tests {
     }
 
     /// Three healthy nodes. The first is the leader.
-    pub fn report() -> StatusReport {
+    pub(crate) fn report() -> StatusReport {
         StatusReport {
             cluster: ClusterId(1),
             node: NodeId(1),

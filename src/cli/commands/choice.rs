@@ -5,7 +5,7 @@
 
 /// What names the default cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub(crate) enum Source {
     /// `--nodes`.
     Option,
     /// `DFS_NODES`.
@@ -18,7 +18,7 @@ pub enum Source {
 
 /// The facts about a command that a mount could serve.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts {
+pub(crate) struct Facts {
     pub source: Source,
     /// Whether the command has paths, and all are known to be local.
     pub is_local: bool,
@@ -29,14 +29,14 @@ pub struct Facts {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Choice {
+pub(crate) enum Choice {
     /// The default cluster. The command fails if that is not usable.
     Default,
     /// The cluster of the mount.
     Mounted,
 }
 
-pub fn decide(facts: Facts) -> Choice {
+pub(crate) fn decide(facts: Facts) -> Choice {
     let Facts { source, is_local, is_default_usable, mount_shows_default } = facts;
     let uses_mount = match source {
         Source::Option => false,

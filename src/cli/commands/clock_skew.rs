@@ -13,7 +13,7 @@ use crate::output::format::duration_text;
 const SKEW_MAX: Duration = Duration::from_secs(2);
 
 /// Returns a warning if the skew exceeds [`SKEW_MAX`].
-pub fn warning(cluster: Timestamp) -> Option<String> {
+pub(crate) fn warning(cluster: Timestamp) -> Option<String> {
     describe(clock::wall(), cluster)
 }
 

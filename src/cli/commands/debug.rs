@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::store::Store;
 
 /// Performs the action. Returns one line of output per affected node.
-pub fn run(store: &Store, action: &Debug) -> Result<String, Failure> {
+pub(crate) fn run(store: &Store, action: &Debug) -> Result<String, Failure> {
     let map = store.map()?;
     match action {
         Debug::Flip { hash, bit, node } => {

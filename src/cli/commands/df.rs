@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Each new leader starts the scan again, so it might never finish.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, with_breakdown: bool, json: bool) -> Result<(), Failure> {
     let space = store.space()?;
     let report = store.report().map_err(|error| Failure::status("df", error.status))?;
     if !with_breakdown {
@@ -64,7 +64,7 @@ fn breakdown(store: &Store, applied: u64) -> Result<Breakdown, Status> {
 
 /// Sizes are logical: each chunk counts once, regardless of replication. `SAVED` appears only if
 /// some data is compressed. Without a key, there is no `report`.
-pub fn space_text(space: &Space, report: Option<&StatusReport>) -> String {
+pub(crate) fn space_text(space: &Space, report: Option<&StatusReport>) -> String {
     let known = |cell: Option<String>| cell.unwrap_or("-".into());
     let columns = [
         ("SIZE", size_text(space.capacity)),
@@ -84,7 +84,7 @@ pub fn space_text(space: &Space, report: Option<&StatusReport>) -> String {
 }
 
 /// Sizes are in bytes.
-pub fn space_json(space: &Space, report: Option<&StatusReport>) -> Value {
+pub(crate) fn space_json(space: &Space, report: Option<&StatusReport>) -> Value {
     json!({
         "capacity": space.capacity,
         "used": space.used,

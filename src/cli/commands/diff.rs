@@ -18,7 +18,7 @@ use crate::tree::read::{self, Details};
 const READ_BYTES: u64 = 1 << 20;
 
 /// A path that differs.
-pub struct Change {
+pub(crate) struct Change {
     /// Relative to the compared directories; empty for those directories themselves.
     pub path: Vec<u8>,
     /// The status letter, as in Git: `A`dded, `D`eleted, `M`odified or `T`ype changed.
@@ -35,7 +35,7 @@ struct Frame {
 }
 
 /// Compares two trees. An added or deleted directory is reported as a single change.
-pub fn run(store: &Store, old: &TreePath, new: &TreePath) -> Result<Vec<Change>, Failure> {
+pub(crate) fn run(store: &Store, old: &TreePath, new: &TreePath) -> Result<Vec<Change>, Failure> {
     let client = store.client();
     let find = |path: &TreePath| {
         let found = store.find_source(path)?;
@@ -235,7 +235,7 @@ impl Change {
 }
 
 /// Prints the changes. Like diff(1), fails with exit code 1 if there are any.
-pub fn print(changes: &[Change], as_json: bool) -> Result<(), Failure> {
+pub(crate) fn print(changes: &[Change], as_json: bool) -> Result<(), Failure> {
     print_either(as_json, || json(changes), || text(changes))?;
     if changes.is_empty() { Ok(()) } else { Err(Failure::Reported(1)) }
 }

@@ -49,7 +49,7 @@ const REQUEST_TIMEOUTS: [&str; 2] =
 const UPDATEDB: &str = "/etc/updatedb.conf";
 
 /// Runs all checks. Returns the text to print and the number of problems found.
-pub fn run(global: &Global) -> (String, usize) {
+pub(crate) fn run(global: &Global) -> (String, usize) {
     let mut findings = vec![
         check_fuse_device(),
         check_fusermount(),
@@ -163,7 +163,7 @@ fn resolved(address: &Address) -> String {
 }
 
 /// Fails if any problems were found.
-pub fn verdict(problems: usize) -> Result<(), Failure> {
+pub(crate) fn verdict(problems: usize) -> Result<(), Failure> {
     match problems {
         0 => Ok(()),
         1 => Err(Failure::new("found 1 problem; see above")),

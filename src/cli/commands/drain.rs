@@ -22,7 +22,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Moves a node's data to other nodes, waits until it has left, and removes it from the cluster
 /// map. For a dead node, waits for repair instead. The drain continues if the command gives up.
-pub fn run(store: &Store, name: &str) -> Result<String, Failure> {
+pub(crate) fn run(store: &Store, name: &str) -> Result<String, Failure> {
     // Fail fast if there is no leader.
     leader_report(store)?;
     let report = report_with_counts(store)?;

@@ -15,7 +15,7 @@ use crate::output::format;
 use crate::store::{Store, TreePath, subtrees};
 
 /// The disk usage of one path.
-pub struct Usage {
+pub(crate) struct Usage {
     path: String,
     /// The ID and name of the user, if only their files are counted.
     owner: Option<(u32, String)>,
@@ -23,11 +23,11 @@ pub struct Usage {
 }
 
 /// Totals by user ID, or under `None` for all users.
-pub type Groups = BTreeMap<Option<u32>, Totals>;
+pub(crate) type Groups = BTreeMap<Option<u32>, Totals>;
 
 /// Measures each path, which may be a directory or a file. A directory is followed by its
 /// subdirectories down to `depth` levels, sorted by name.
-pub fn usage(
+pub(crate) fn usage(
     store: &Store,
     paths: &[TreePath],
     depth: u32,
@@ -58,7 +58,7 @@ pub fn usage(
 }
 
 /// The rows for one path, with the largest owner first.
-pub fn rows(path: &str, groups: Groups, accounts: &mut Accounts) -> Vec<Usage> {
+pub(crate) fn rows(path: &str, groups: Groups, accounts: &mut Accounts) -> Vec<Usage> {
     let mut rows = Vec::from_iter(groups.into_iter().map(|(uid, totals)| Usage {
         path: path.into(),
         owner: uid.map(|uid| (uid, accounts.user(uid))),
@@ -119,7 +119,7 @@ fn walk(store: &Store, root: InodeId, mut visit: impl FnMut(&Attributes)) -> Res
 }
 
 /// Formats a table with one row per path and owner.
-pub fn text(usage: &[Usage], allocated: bool, by_owner: bool) -> String {
+pub(crate) fn text(usage: &[Usage], allocated: bool, by_owner: bool) -> String {
     let is_shown = [true, true, true, allocated || by_owner, by_owner, true];
     let select = |cells: [String; 6]| -> Vec<String> {
         cells.into_iter().zip(is_shown).filter_map(|(cell, shown)| shown.then_some(cell)).collect()
@@ -140,7 +140,7 @@ pub fn text(usage: &[Usage], allocated: bool, by_owner: bool) -> String {
 }
 
 /// `dfs du --json`.
-pub fn json(usage: &[Usage]) -> Value {
+pub(crate) fn json(usage: &[Usage]) -> Value {
     let row = |Usage { path, owner, totals }: &Usage| {
         let mut row = json!({
             "path": path,

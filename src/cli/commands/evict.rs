@@ -21,7 +21,7 @@ use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub fn run(store: &Store, name: &str) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, name: &str) -> Result<(), Failure> {
     let failure = |status| Failure::status(format!("evict {}", printable(name)), status);
     let list = || store.sessions(None);
     let sessions = list().map_err(failure)?;

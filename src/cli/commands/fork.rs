@@ -13,10 +13,10 @@ use crate::interrupt;
 use crate::output;
 use crate::store::{Store, TreePath, subtrees};
 
-pub const NOT_OWNER: &str = "other users own some of its files";
-pub const TOO_DEEP: &str = "its directories are nested too deeply";
+pub(crate) const NOT_OWNER: &str = "other users own some of its files";
+pub(crate) const TOO_DEEP: &str = "its directories are nested too deeply";
 
-pub enum Outcome {
+pub(crate) enum Outcome {
     Forked,
     /// The cluster has refused, but a copy through a mount could succeed.
     NotInstant {
@@ -26,7 +26,11 @@ pub enum Outcome {
 }
 
 /// Creates a fork: a writable copy-on-write clone of a directory.
-pub fn fork(store: &Store, source: &TreePath, target: &TreePath) -> Result<Outcome, Failure> {
+pub(crate) fn fork(
+    store: &Store,
+    source: &TreePath,
+    target: &TreePath,
+) -> Result<Outcome, Failure> {
     store.find_source(source)?;
     store.parent_and_name(target)?;
     interrupt::check().map_err(|status| Failure::status("fork", status))?;
@@ -56,7 +60,7 @@ pub fn fork(store: &Store, source: &TreePath, target: &TreePath) -> Result<Outco
 }
 
 /// Creates the read-only snapshot `directory/.snap/name`.
-pub fn snapshot(store: &Store, directory: &TreePath, name: &OsStr) -> Result<(), Failure> {
+pub(crate) fn snapshot(store: &Store, directory: &TreePath, name: &OsStr) -> Result<(), Failure> {
     store.find_source(directory)?;
     let display_path =
         format!("{}/.snap/{}", directory.display().trim_end_matches('/'), name.display());
@@ -85,7 +89,7 @@ fn warn_if_partial(display_path: &str, copy: &Attributes) {
     }
 }
 
-pub fn warn_of_partial(display_path: &str) {
+pub(crate) fn warn_of_partial(display_path: &str) {
     let why = "a mount is unreachable, so its unflushed changes are missing";
     output::note(format!("{display_path}: {why}; try again when it reconnects"));
 }

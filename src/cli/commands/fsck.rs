@@ -12,7 +12,7 @@ use crate::output::format::put_name;
 ///
 /// Paths are not escaped, so a path that contains a newline spans several lines. Scripts that must
 /// handle such paths should use the [`json`] output.
-pub fn text(report: &Report, temporary_files: &[Vec<u8>]) -> Vec<u8> {
+pub(crate) fn text(report: &Report, temporary_files: &[Vec<u8>]) -> Vec<u8> {
     let Report { inodes, names, chunks, copies, uploads, nodes, .. } = report;
     let mut out = format!(
         "checked   {inodes} inodes, {names} names, {chunks} chunks; {copies} copies and {uploads} \
@@ -104,7 +104,7 @@ fn repairs(report: &Report) -> String {
 }
 
 /// The output of `fsck --json`.
-pub fn json(report: &Report, temporary_files: &[Vec<u8>]) -> Value {
+pub(crate) fn json(report: &Report, temporary_files: &[Vec<u8>]) -> Value {
     let file = |path: &Vec<u8>| {
         let mut value = json!({});
         put_name(&mut value, "path", path);
@@ -144,7 +144,7 @@ pub fn json(report: &Report, temporary_files: &[Vec<u8>]) -> Value {
 }
 
 /// Fails if any problem remains, with a one-line description of the worst problem.
-pub fn verdict(report: &Report) -> Result<(), Failure> {
+pub(crate) fn verdict(report: &Report) -> Result<(), Failure> {
     if report.is_clean() {
         return Ok(());
     }

@@ -15,7 +15,7 @@ use crate::host::local_file::LocalFile;
 use crate::store::{Store, TreePath};
 use crate::tree::content::{data_ranges, read_files};
 
-pub fn run(store: &Store, path: &TreePath, dst: &Path) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, path: &TreePath, dst: &Path) -> Result<(), Failure> {
     if store.find(path)?.kind == FileKind::Directory {
         let why = "is a directory; use `dfs get -r` to copy it recursively";
         return Err(Failure::new(format!("{}: {why}", path.display())));

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::output::print;
 
 /// Writes a new key to `file`. With a `role`, derives the key from the cluster secret in `root`.
-pub fn run(
+pub(crate) fn run(
     root: Option<&Path>,
     role: Option<KeyRole>,
     encryption: Encryption,

@@ -8,7 +8,7 @@ use crate::output::locations::{Holder, LocatedExtent, Locations};
 use crate::output::print_either;
 use crate::store::{Store, TreePath};
 
-pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
     let attributes = store.find_file(path)?;
     let map = store.map()?;
     let extents = store

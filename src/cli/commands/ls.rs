@@ -22,7 +22,7 @@ struct Entry {
     locations: Option<Locations>,
 }
 
-pub fn run(
+pub(crate) fn run(
     store: &Store,
     path: &TreePath,
     with_holders: bool,

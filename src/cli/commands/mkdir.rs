@@ -7,7 +7,7 @@ use crate::failure::Failure;
 use crate::store::{Store, TreePath};
 
 /// Succeeds if the directory already exists.
-pub fn with_parents(store: &Store, path: &TreePath) -> Result<(), Failure> {
+pub(crate) fn with_parents(store: &Store, path: &TreePath) -> Result<(), Failure> {
     // Only the deepest existing directory is examined. A vanished machine may block those above it.
     let is_missing =
         |part| matches!(store.lookup(part), Err(Status::NotFound | Status::NotDirectory));

@@ -56,7 +56,7 @@ use crate::shortage;
 use crate::store::{Store, TreePath};
 
 /// Runs one command, in a session of its own or through a mount.
-pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
+pub(crate) fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
     let mut operands = Operands::of(command, None)?;
     let Connection { global, store } = match route::choose(global, &mut operands)? {
@@ -70,7 +70,11 @@ pub fn run(global: &Global, command: &ClusterCommand) -> Result<(), Failure> {
 }
 
 /// Runs a command in an open session.
-pub fn run_in_session(global: &Global, store: &Store, operands: &Operands) -> Result<(), Failure> {
+pub(crate) fn run_in_session(
+    global: &Global,
+    store: &Store,
+    operands: &Operands,
+) -> Result<(), Failure> {
     let command = operands.command;
     check_json(global, command.supports_json())?;
     if let ClusterCommand::Put { options, .. } | ClusterCommand::Get { options, .. } = command {
@@ -276,7 +280,7 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
 
 /// Runs a command that needs no session, because it concerns this machine or a cluster that may be
 /// down.
-pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure> {
+pub(crate) fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure> {
     check_json(global, command.supports_json())?;
     match command {
         LocalCommand::Up(options) => job::up::run(options),
@@ -299,7 +303,7 @@ pub fn run_local(global: &Global, command: &LocalCommand) -> Result<(), Failure>
 }
 
 /// Rejects `--json` for a command that does not support it.
-pub fn check_json(global: &Global, supports_json: bool) -> Result<(), Failure> {
+pub(crate) fn check_json(global: &Global, supports_json: bool) -> Result<(), Failure> {
     if global.json && !supports_json {
         let message = "--json is only supported by ls, stat, locate, df, du, quota, diff, snapshot \
                        (listing), status, sessions, top, fsck, put -r, put --tar, get -r, save, \

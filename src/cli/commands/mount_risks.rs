@@ -7,7 +7,7 @@ use dfs_proto::wire::namespace::{Query, QueryReply};
 
 use crate::failure::short_list;
 
-pub fn list(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
+pub(crate) fn list(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
     match client.query(Query::MountsAtRisk)? {
         QueryReply::MountsAtRisk(mounts) => Ok(mounts),
         _ => Err(Status::Malformed),
@@ -15,7 +15,7 @@ pub fn list(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
 }
 
 /// Has the mounts flush, and lists those whose earlier changes may still be missing.
-pub fn list_after_sync(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
+pub(crate) fn list_after_sync(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
     let is_buffering = |mount: &MountAtRisk| mount.state == MountState::Buffering;
     let mounts = list(client)?;
     if !mounts.iter().any(is_buffering) {
@@ -33,7 +33,7 @@ pub fn list_after_sync(client: &Client) -> Result<Vec<MountAtRisk>, Status> {
 }
 
 /// Lists the mounts' hosts and client IDs, unless there are none.
-pub fn names<'a>(mounts: impl IntoIterator<Item = &'a MountAtRisk>) -> Option<String> {
+pub(crate) fn names<'a>(mounts: impl IntoIterator<Item = &'a MountAtRisk>) -> Option<String> {
     let names = Vec::from_iter(mounts.into_iter().map(|mount| {
         let host = mount.process.as_ref().map_or("an unknown host", |it| &it.host_name);
         format!("{host} (client {:08x})", mount.client)
@@ -42,7 +42,7 @@ pub fn names<'a>(mounts: impl IntoIterator<Item = &'a MountAtRisk>) -> Option<St
 }
 
 /// The mounts that make a save partial.
-pub struct SilentMounts {
+pub(crate) struct SilentMounts {
     /// Their hosts and client IDs, as text.
     pub names: String,
     /// The time until the last of their grace periods ends.
@@ -50,7 +50,7 @@ pub struct SilentMounts {
 }
 
 impl SilentMounts {
-    pub fn among(mounts: &[MountAtRisk]) -> Option<SilentMounts> {
+    pub(crate) fn among(mounts: &[MountAtRisk]) -> Option<SilentMounts> {
         let time_left = |mount: &MountAtRisk| match mount.state {
             MountState::Silent { grace_left_ms } => Some(grace_left_ms.div_ceil(1000)),
             _ => None,

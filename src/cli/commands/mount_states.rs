@@ -14,7 +14,7 @@ use crate::host::mount_requirements::{Finding, note, problem};
 use crate::names::printable;
 
 /// Returns one finding for each mount together with its bind mounts.
-pub fn check() -> Vec<Finding> {
+pub(crate) fn check() -> Vec<Finding> {
     let table = mountinfo::read().unwrap_or_default();
     let mut by_device = BTreeMap::<u32, Vec<MountEntry>>::new();
     for mount in table.iter().filter(|mount| mount.is_dfs()) {

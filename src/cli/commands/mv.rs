@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::output::warn;
 use crate::store::{Store, TreePath};
 
-pub fn run(store: &Store, from: &TreePath, to: &TreePath) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, from: &TreePath, to: &TreePath) -> Result<(), Failure> {
     let source = store.find(from)?;
     let is_directory = match store.lookup(to) {
         Ok(found) => found.kind == FileKind::Directory,

@@ -26,7 +26,7 @@ use crate::store::{Store, TreePath};
 
 /// What a command does with a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     /// Reads it, and changes nothing in the cluster.
     Read,
     /// Moves, clones or modifies an existing file or directory.
@@ -40,7 +40,7 @@ pub enum Role {
 
 impl Role {
     /// Whether the command could succeed with this path. Fails if the cluster does not say.
-    pub fn fits(self, store: &Store, path: &TreePath) -> Result<bool, Failure> {
+    pub(crate) fn fits(self, store: &Store, path: &TreePath) -> Result<bool, Failure> {
         let exists = |path: &TreePath| match store.lookup(path) {
             Ok(_) => Ok(true),
             Err(Status::NotFound | Status::NotDirectory) => Ok(false),
@@ -55,14 +55,14 @@ impl Role {
     }
 }
 
-pub enum Meaning {
+pub(crate) enum Meaning {
     Cluster,
     /// A path into a mount that may also be a cluster path, and its part that reaches the mount.
     Either(MountedPath, PathBuf),
     Local(MountedPath),
 }
 
-pub struct Operand<'a> {
+pub(crate) struct Operand<'a> {
     pub text: &'a OsString,
     pub role: Role,
     pub last: LastLink,
@@ -70,15 +70,15 @@ pub struct Operand<'a> {
 }
 
 impl Operand<'_> {
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         Path::new(self.text)
     }
 
-    pub fn local(&self) -> Option<&MountedPath> {
+    pub(crate) fn local(&self) -> Option<&MountedPath> {
         if let Meaning::Local(local) = &self.meaning { Some(local) } else { None }
     }
 
-    pub fn refusal(&self, reason: impl std::fmt::Display) -> Failure {
+    pub(crate) fn refusal(&self, reason: impl std::fmt::Display) -> Failure {
         Failure::new(format!("{}: {reason}", self.text.display()))
     }
 
@@ -105,7 +105,7 @@ impl Operand<'_> {
 }
 
 /// The paths of one command.
-pub struct Operands<'a> {
+pub(crate) struct Operands<'a> {
     pub command: &'a ClusterCommand,
     pub list: Vec<Operand<'a>>,
     /// Where relative cluster paths start.
@@ -115,7 +115,7 @@ pub struct Operands<'a> {
 
 impl<'a> Operands<'a> {
     /// `shell_directory` is set after a `cd` in `dfs shell`. No relative path is local then.
-    pub fn of(
+    pub(crate) fn of(
         command: &'a ClusterCommand,
         shell_directory: Option<TreePath>,
     ) -> Result<Self, Failure> {
@@ -147,16 +147,16 @@ impl<'a> Operands<'a> {
         Ok(Operands { command, list, cwd: shell_directory.unwrap_or_else(TreePath::root), mounts })
     }
 
-    pub fn are_all_local(&self) -> bool {
+    pub(crate) fn are_all_local(&self) -> bool {
         self.list.iter().all(|it| it.local().is_some())
     }
 
-    pub fn undecided(&self) -> impl Iterator<Item = &Operand<'a>> {
+    pub(crate) fn undecided(&self) -> impl Iterator<Item = &Operand<'a>> {
         self.list.iter().filter(|it| matches!(it.meaning, Meaning::Either(..)))
     }
 
     /// A mount of each file system that the paths lead into, or may.
-    pub fn entered_mounts(&self) -> Vec<MountEntry> {
+    pub(crate) fn entered_mounts(&self) -> Vec<MountEntry> {
         let mut mounts: Vec<MountEntry> = Vec::new();
         for operand in &self.list {
             if let Meaning::Local(path) | Meaning::Either(path, _) = &operand.meaning
@@ -169,7 +169,7 @@ impl<'a> Operands<'a> {
     }
 
     /// Decides each [`Meaning::Either`]. `store` is the cluster that cluster paths would refer to.
-    pub fn settle(&mut self, store: Option<&Store>) -> Result<(), Failure> {
+    pub(crate) fn settle(&mut self, store: Option<&Store>) -> Result<(), Failure> {
         if let Some(store) = store {
             self.keep_cluster_paths(store)?;
         }
@@ -216,7 +216,7 @@ impl<'a> Operands<'a> {
     }
 
     /// Fails unless all local paths are in the cluster of `store`.
-    pub fn require_cluster(&self, store: &Store) -> Result<(), Failure> {
+    pub(crate) fn require_cluster(&self, store: &Store) -> Result<(), Failure> {
         let mut locals = Vec::from_iter(self.list.iter().filter_map(|it| Some((it, it.local()?))));
         locals.dedup_by_key(|(_, local)| local.mount.id);
         for (operand, MountedPath { mount, .. }) in locals {
@@ -245,7 +245,7 @@ impl<'a> Operands<'a> {
     }
 
     /// The path in the cluster for a field of the command, as if the cluster had no links.
-    pub fn unresolved(&self, field: &OsString) -> Result<TreePath, Failure> {
+    pub(crate) fn unresolved(&self, field: &OsString) -> Result<TreePath, Failure> {
         match self.operand(field).local() {
             Some(local) => Ok(from_root(&local.in_cluster)?.written_as(field)),
             None => self.cwd.resolve(field),
@@ -253,7 +253,7 @@ impl<'a> Operands<'a> {
     }
 
     /// The path in the cluster for a field of the command.
-    pub fn resolve(&self, store: &Store, field: &OsString) -> Result<TreePath, Failure> {
+    pub(crate) fn resolve(&self, store: &Store, field: &OsString) -> Result<TreePath, Failure> {
         let operand = self.operand(field);
         let Some(local) = operand.local() else {
             return store.resolve(&self.cwd, field, operand.last);
@@ -263,7 +263,7 @@ impl<'a> Operands<'a> {
 }
 
 /// Warns that a cluster path also leads into a mount. Refuses to modify it if both could be meant.
-pub fn check_namesake(
+pub(crate) fn check_namesake(
     store: &Store,
     operand: &Operand,
     local: &MountedPath,
@@ -289,17 +289,17 @@ pub fn check_namesake(
     Ok(())
 }
 
-pub fn from_root(path: &Path) -> Result<TreePath, Failure> {
+pub(crate) fn from_root(path: &Path) -> Result<TreePath, Failure> {
     Ok(TreePath::root().resolve(path.as_os_str())?.absolute())
 }
 
 /// Ignores the upper 16 bits, which a mount changes when it switches to a restored cluster.
-pub fn is_same_inode(local: &fs::Metadata, in_cluster: u64) -> bool {
+pub(crate) fn is_same_inode(local: &fs::Metadata, in_cluster: u64) -> bool {
     local.ino() << 16 == in_cluster << 16
 }
 
 /// Whether `mount` shows the cluster of `store`.
-pub fn serves(store: &Store, mount: &MountEntry) -> Result<bool, Failure> {
+pub(crate) fn serves(store: &Store, mount: &MountEntry) -> Result<bool, Failure> {
     let MountEntry { point, root, .. } = mount;
     let failed = |error| Failure::local(format!("the mount at {}", point.display()), &error);
     Ok(match cluster_of(mount).map_err(failed)? {

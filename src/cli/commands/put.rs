@@ -24,7 +24,7 @@ use crate::pipelined::{CtrlC, in_bursts, pipelined};
 use crate::shortage;
 use crate::store::{Store, TreePath};
 
-pub fn run(store: &Store, sources: &[PathBuf], path: &TreePath) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, sources: &[PathBuf], path: &TreePath) -> Result<(), Failure> {
     sources.iter().try_for_each(|src| refuse_directory(src))?;
     let mut names = BTreeSet::new();
     if let Some(second) = sources.iter().find(|src| !names.insert(src.file_name())) {

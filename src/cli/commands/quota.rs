@@ -16,7 +16,7 @@ use crate::store::{Store, TreePath, require_directory, subtrees};
 
 /// The quota that applies to a directory.
 #[derive(Default)]
-pub struct QuotaInfo {
+pub(crate) struct QuotaInfo {
     pub path: String,
     /// The directory on which the quota is set: `path` or an ancestor.
     pub quota_root: String,
@@ -25,7 +25,7 @@ pub struct QuotaInfo {
 }
 
 /// Sets a quota, or removes it if `size` is `none`. Returns the quota that applies afterwards.
-pub fn set(
+pub(crate) fn set(
     store: &Store,
     path: &TreePath,
     size: Option<&str>,
@@ -59,7 +59,7 @@ pub fn set(
 }
 
 /// Like [`find_committed`], but includes the changes that mounts have buffered.
-pub fn find(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
+pub(crate) fn find(store: &Store, path: &TreePath) -> Result<QuotaInfo, Failure> {
     let info = find_committed(store, path)?;
     // Requesting the subtree's totals makes the mounts flush. If the request fails, report the
     // committed usage, which is about a second old.
@@ -135,7 +135,7 @@ fn explain(what: &str, path: &TreePath, Error { status, .. }: Error) -> Failure 
 }
 
 /// The output of `dfs quota DIR`.
-pub fn text(QuotaInfo { path, quota_root, quota, .. }: &QuotaInfo) -> String {
+pub(crate) fn text(QuotaInfo { path, quota_root, quota, .. }: &QuotaInfo) -> String {
     let Some(quota @ Quota { limits, counted, .. }) = quota else {
         return format!("{} has no quota\n", shown(path));
     };
@@ -153,7 +153,7 @@ pub fn text(QuotaInfo { path, quota_root, quota, .. }: &QuotaInfo) -> String {
 }
 
 /// The output of `dfs quota --json DIR`.
-pub fn json(QuotaInfo { path, quota_root, quota, .. }: &QuotaInfo) -> Value {
+pub(crate) fn json(QuotaInfo { path, quota_root, quota, .. }: &QuotaInfo) -> Value {
     let Some(quota @ Quota { limits, counted, .. }) = quota else {
         return json!({ "path": path, "quota": null });
     };

@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 ///
 /// `report` may come from a node that is partitioned or still waiting to join. The report is
 /// replaced if another node has a better view.
-pub fn explain(global: &Global, report: &mut StatusReport) -> Option<String> {
+pub(crate) fn explain(global: &Global, report: &mut StatusReport) -> Option<String> {
     if report.from_leader {
         return None;
     }
@@ -72,7 +72,7 @@ fn save_advice(reports: &[Seen]) -> Option<String> {
 
 /// Plans the recovery, and carries it out if `yes`. Returns the text to print. If it fails, only
 /// the error is printed.
-pub fn run(global: &Global, yes: bool) -> Result<String, Failure> {
+pub(crate) fn run(global: &Global, yes: bool) -> Result<String, Failure> {
     let secret = store::secret(global)?;
     // Allow the full timeout, so that a slow node is not mistaken for a dead one. If that node has
     // the longest Raft log, recovering without it would lose log entries.

@@ -17,7 +17,7 @@ use crate::store::{Store, TreePath};
 
 /// Removes each operand. Like rm(1), it continues after a local path has failed, so that a pattern
 /// may also match other users' files.
-pub fn each(
+pub(crate) fn each(
     operands: &[Operand],
     remove: impl Fn(&Operand) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -35,7 +35,12 @@ pub fn each(
 }
 
 /// Removes a file or directory, whatever its permissions.
-pub fn run(store: &Store, path: &TreePath, recursive: bool, force: bool) -> Result<(), Failure> {
+pub(crate) fn run(
+    store: &Store,
+    path: &TreePath,
+    recursive: bool,
+    force: bool,
+) -> Result<(), Failure> {
     let removed = remove(store, path, recursive);
     // Another client may have removed the path at the same time.
     let is_gone = || matches!(store.lookup(path), Err(Status::NotFound));

@@ -31,19 +31,19 @@ use crate::output::{note, warn};
 use crate::store::{self, Store};
 
 /// A session, and the options that lead to its cluster.
-pub struct Connection {
+pub(crate) struct Connection {
     pub global: Global,
     pub store: Store,
 }
 
-pub enum Route {
+pub(crate) enum Route {
     Direct(Connection),
     /// See [`keyless::run`].
     Mount(Option<MountEntry>),
 }
 
 /// Finds a way to the cluster of the command's paths, and settles their meaning.
-pub fn choose(global: &Global, operands: &mut Operands) -> Result<Route, Failure> {
+pub(crate) fn choose(global: &Global, operands: &mut Operands) -> Result<Route, Failure> {
     let route = match operands.entered_mounts().as_slice() {
         [] => for_cluster_paths(global, operands)?,
         [mount] if operands.are_all_local() && is_checked_by_linux(global, operands.command) => {
@@ -82,7 +82,11 @@ fn check_search(global: &Global, found: &Global, operands: &Operands) -> Result<
 
 /// The mount for a change that an inherited key forbids. Such a key must not take away what the
 /// mount allows.
-pub fn mount_for_reader(global: &Global, store: &Store, operands: &Operands) -> Option<MountEntry> {
+pub(crate) fn mount_for_reader(
+    global: &Global,
+    store: &Store,
+    operands: &Operands,
+) -> Option<MountEntry> {
     let is_needed = may_use_mount(global, operands.command)
         && operands.list.iter().any(|it| it.role != Role::Read)
         && has_reader_key(global);
@@ -95,7 +99,7 @@ pub fn mount_for_reader(global: &Global, store: &Store, operands: &Operands) -> 
 }
 
 /// Whether the command's local paths go through their mount, even if there is a session.
-pub fn is_checked_by_linux(global: &Global, command: &ClusterCommand) -> bool {
+pub(crate) fn is_checked_by_linux(global: &Global, command: &ClusterCommand) -> bool {
     matches!(command, ClusterCommand::Rm { .. }) && !global.names_access
 }
 
@@ -341,14 +345,14 @@ fn open(global: Global, command: &ClusterCommand) -> Result<Connection, Failure>
 }
 
 /// Fills in the seed nodes and the secret file of the cluster that cluster paths refer to.
-pub fn discover(global: &Global) -> Result<Global, Failure> {
+pub(crate) fn discover(global: &Global) -> Result<Global, Failure> {
     let here = if global.has_nodes_option() { None } else { working_mount().ok().flatten() };
     let seeds = choose_from_here(global.named.concat(), secret(global, here.as_ref()));
     Ok(with_seeds(global, seeds.map_err(Failure::new)?))
 }
 
 /// Like [`discover`], for a command that needs no session.
-pub fn for_local(global: &Global, command: &LocalCommand) -> Result<Global, Failure> {
+pub(crate) fn for_local(global: &Global, command: &LocalCommand) -> Result<Global, Failure> {
     let defaults =
         || with_seeds(global, local_node::find(global.named.concat(), secret(global, None)));
     match command {

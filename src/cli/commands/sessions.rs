@@ -14,7 +14,7 @@ use crate::output::format::{duration_text, size_text, table};
 use crate::output::{print_either, warn};
 use crate::store::Store;
 
-pub fn run(store: &Store, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, json: bool) -> Result<(), Failure> {
     let mut sessions =
         store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
     sessions.sort_by(|a, b| (host(a), mount_point(a)).cmp(&(host(b), mount_point(b))));
@@ -147,7 +147,7 @@ fn lock_text(lock: &HeldLock) -> String {
 }
 
 /// Describes a lock and its holder in one line.
-pub fn holder_text(session: &SessionReport, lock: &HeldLock) -> String {
+pub(crate) fn holder_text(session: &SessionReport, lock: &HeldLock) -> String {
     format!("{}, on {}", lock_text(lock), place_text(session))
 }
 
@@ -159,7 +159,7 @@ pub(super) fn place_text(session: &SessionReport) -> String {
 }
 
 /// Names the mounts whose buffered changes an inspection may have left out.
-pub fn warn_about_silent_mounts(store: &Store) {
+pub(crate) fn warn_about_silent_mounts(store: &Store) {
     // Any inode will do: this list has all silent writers, and costs far less than the full one.
     let Ok(sessions) = store.sessions(Some(ROOT)) else { return };
     let silent = Vec::from_iter(sessions.iter().filter(|it| !it.is_reachable).map(place_text));
@@ -187,7 +187,7 @@ pub(super) fn awaited_json(awaited: &AwaitedClient) -> Value {
     value
 }
 
-pub fn session_json(session: &SessionReport) -> Value {
+pub(crate) fn session_json(session: &SessionReport) -> Value {
     let origin = session.origin.as_ref();
     json!({
         "client": id(session),
@@ -204,7 +204,7 @@ pub fn session_json(session: &SessionReport) -> Value {
     })
 }
 
-pub fn lock_json(lock: &HeldLock) -> Value {
+pub(crate) fn lock_json(lock: &HeldLock) -> Value {
     json!({
         "path": lock.path,
         "ino": lock.ino.0,

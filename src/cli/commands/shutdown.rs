@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stops the cluster, and fails unless all its nodes have exited. `yes` skips the confirmation
 /// prompt.
-pub fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, global: &Global, yes: bool, no_save: bool) -> Result<(), Failure> {
     // A failed status request must not prevent the shutdown.
     let report = store.report().ok();
     let summary = report.as_ref().map_or("the cluster".to_string(), describe);
@@ -111,7 +111,7 @@ fn explain(store: &Store, status: Status) -> Failure {
 
 /// Waits until the nodes have exited, so that new nodes can reuse their addresses. This includes
 /// the members that were declared dead, because they may only be cut off.
-pub fn await_exit(report: &StatusReport, secret: Option<SecretFile>) -> Result<(), Failure> {
+pub(crate) fn await_exit(report: &StatusReport, secret: Option<SecretFile>) -> Result<(), Failure> {
     let members = report.members.iter().map(|report| &report.member);
     let members = members.filter(|member| !report.findings.departed.contains(&member.id));
     let mut nodes: Vec<Address> = members.map(|member| member.address.clone()).collect();

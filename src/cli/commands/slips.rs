@@ -17,7 +17,11 @@ use crate::store::{self, Store};
 
 /// If `DFS_NODES` and the mount of the working directory disagree, refuses a shutdown and changes
 /// by relative cluster paths. Other commands on files say which cluster they use.
-pub fn check_variable(global: &Global, store: &Store, operands: &Operands) -> Result<(), Failure> {
+pub(crate) fn check_variable(
+    global: &Global,
+    store: &Store,
+    operands: &Operands,
+) -> Result<(), Failure> {
     use ClusterCommand::{Ls, Restore, Save, Shutdown};
     let mut paths = operands.list.iter().filter(|it| it.local().is_none());
     let stops = matches!(operands.command, Shutdown { .. });
@@ -52,7 +56,7 @@ pub fn check_variable(global: &Global, store: &Store, operands: &Operands) -> Re
 }
 
 /// Refuses a bare name that the user may have meant to start at the local working directory.
-pub fn refuse_ambiguous(store: &Store, operands: &Operands) -> Result<(), Failure> {
+pub(crate) fn refuse_ambiguous(store: &Store, operands: &Operands) -> Result<(), Failure> {
     for operand in operands.list.iter().filter(|it| is_bare(it.path())) {
         let (path, role) = (operand.path(), operand.role);
         let literal = from_root(path)?;
@@ -91,7 +95,7 @@ pub fn refuse_ambiguous(store: &Store, operands: &Operands) -> Result<(), Failur
 
 /// Refuses to delete in the cluster's root unless it is written as `/`, because an unset shell
 /// variable easily produces the other spellings. For local paths, refuses what rm(1) and mv(1) do.
-pub fn refuse_protected(operands: &Operands) -> Result<(), Failure> {
+pub(crate) fn refuse_protected(operands: &Operands) -> Result<(), Failure> {
     use ClusterCommand::{Fork, Get, Mv, Rm};
     for operand in operands.list.iter().filter(|it| it.role != Role::Read) {
         let is_source = matches!(
@@ -128,7 +132,7 @@ pub fn refuse_protected(operands: &Operands) -> Result<(), Failure> {
 }
 
 /// Refuses a path that leads to a directory without naming its entry, as rmdir(2) and rename(2) do.
-pub fn require_entry(operands: &Operands, operand: &Operand) -> Result<(), Failure> {
+pub(crate) fn require_entry(operands: &Operands, operand: &Operand) -> Result<(), Failure> {
     if ends_in_dots(operand) {
         return Err(operand.refusal("write the directory's name instead of `.` or `..`"));
     }
@@ -157,7 +161,7 @@ fn ends_in_dots(operand: &Operand) -> bool {
 }
 
 /// On a terminal, fails unless the user agrees to a command that can delete everything in a root.
-pub fn confirm_emptying_root(store: &Store, operands: &Operands) -> Result<(), Failure> {
+pub(crate) fn confirm_emptying_root(store: &Store, operands: &Operands) -> Result<(), Failure> {
     use ClusterCommand::{Get, Put, Rm};
     let is_root =
         |path: &OsString| operands.unresolved(path).is_ok_and(|path| path.name().is_none());

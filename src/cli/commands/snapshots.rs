@@ -26,7 +26,7 @@ const BLOCK_BYTES: u64 = 512;
 const ATTEMPTS_MAX: u32 = 3;
 
 /// One row of the listing.
-pub struct Snapshot {
+pub(crate) struct Snapshot {
     pub path: String,
     /// `None` if a user without a key may not read the snapshot.
     pub totals: Option<Totals>,
@@ -39,7 +39,7 @@ pub struct Snapshot {
 }
 
 /// Lists all snapshots, or only those in the subtree `below`.
-pub fn list(store: &Store, below: Option<&TreePath>) -> Result<Vec<Snapshot>, Failure> {
+pub(crate) fn list(store: &Store, below: Option<&TreePath>) -> Result<Vec<Snapshot>, Failure> {
     if let Some(path) = below {
         require_directory(path, store.find_source(path)?)?;
     }
@@ -177,7 +177,7 @@ fn compare_on_leader(
 /// The output of `dfs snapshot`. The `METADATA` column appears only on a terminal, because scripts
 /// rely on the path being the fourth and last column. When the column is omitted, the header shows
 /// the total metadata size instead.
-pub fn text(all: &[Snapshot]) -> String {
+pub(crate) fn text(all: &[Snapshot]) -> String {
     let has_column = io::stdout().is_terminal();
     let mut head = ["SIZE", "ONLY THERE", "AGE"].map(str::to_string).to_vec();
     head.extend(has_column.then(|| "METADATA".to_string()));
@@ -201,7 +201,7 @@ pub fn text(all: &[Snapshot]) -> String {
 }
 
 /// The output of `dfs snapshot --json`.
-pub fn json(all: &[Snapshot]) -> Value {
+pub(crate) fn json(all: &[Snapshot]) -> Value {
     let item = |Snapshot { path, totals, retained, metadata, age, is_partial }: &Snapshot| {
         json!({
             "path": path,

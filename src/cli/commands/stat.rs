@@ -11,7 +11,7 @@ use crate::output::format::{attributes_json, kind_text, mode_text, size_text, ti
 use crate::output::{date, print_either};
 use crate::store::{Store, TreePath};
 
-pub fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, path: &TreePath, json: bool) -> Result<(), Failure> {
     let found = store.find(path)?;
     // The lookup has recalled any write delegation, so the leader knows the locks granted under it,
     // unless its holder is silent.

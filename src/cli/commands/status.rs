@@ -26,10 +26,10 @@ use crate::shortage;
 use crate::store::{self, Store};
 
 /// Refresh interval of `--watch`.
-pub const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints one report, or with `watch` refreshes it until Ctrl-C.
-pub fn run(global: &Global, store: &Store, watch: bool) -> Result<(), Failure> {
+pub(crate) fn run(global: &Global, store: &Store, watch: bool) -> Result<(), Failure> {
     if !watch {
         return print_text(text(global, store)?.as_bytes());
     }

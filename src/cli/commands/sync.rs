@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::host::process::{pids, program_name};
 use crate::store::Store;
 
-pub fn run(store: &Store, timeout: Duration) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, timeout: Duration) -> Result<(), Failure> {
     store.sync()?;
     // Ask all of them, so that one call reports every loss.
     let results = local_mounts(store.map()?.cluster).into_iter().map(|mount| {
@@ -29,7 +29,7 @@ pub fn run(store: &Store, timeout: Duration) -> Result<(), Failure> {
 }
 
 /// Uses a thread, because a call to a stopped mount has no timeout.
-pub fn with_timeout(
+pub(crate) fn with_timeout(
     timeout: Duration,
     sync: impl FnOnce() -> io::Result<()> + Send + 'static,
 ) -> io::Result<()> {

@@ -36,7 +36,7 @@ struct Server {
 
 /// Unmounts `directory` and waits for its server process to exit. Gives up after `timeout` without
 /// progress.
-pub fn run(directory: &Path, timeout: Duration) -> Result<(), Failure> {
+pub(crate) fn run(directory: &Path, timeout: Duration) -> Result<(), Failure> {
     as_umount(|| flush_and_unmount(directory, timeout))
         .map_err(|error| Failure::local("cannot start a thread", &error))?
 }
@@ -141,7 +141,7 @@ pub(super) fn open_record(pid: u32, name: &str) -> Option<fs::File> {
 
 /// Lazily unmounts `point` if it is a dfs mount whose server has died, even if it is in use. Does
 /// not probe the mount itself, because the request could hang or be served from the kernel's cache.
-pub fn detach_dead(point: &Path) -> Result<(), Failure> {
+pub(crate) fn detach_dead(point: &Path) -> Result<(), Failure> {
     let mounts = mountinfo::read().map_err(|error| Failure::local(mountinfo::PATH, &error))?;
     let topmost_mount = mounts.iter().rev().find(|mounted| mounted.point == point);
     match topmost_mount.filter(|mounted| is_dfs_mount(mounted, &[]) && servers(mounted).is_empty())

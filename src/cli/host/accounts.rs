@@ -6,20 +6,20 @@ use nix::unistd::{Gid, Group, Uid, User};
 
 /// Caches names, so that each ID is looked up only once.
 #[derive(Default)]
-pub struct Accounts {
+pub(crate) struct Accounts {
     users: BTreeMap<u32, String>,
     groups: BTreeMap<u32, String>,
 }
 
 impl Accounts {
     /// Returns the user's name, or the numeric ID if it is unknown.
-    pub fn user(&mut self, id: u32) -> String {
+    pub(crate) fn user(&mut self, id: u32) -> String {
         let name = || User::from_uid(Uid::from_raw(id)).ok().flatten().map(|user| user.name);
         self.users.entry(id).or_insert_with(|| name().unwrap_or(id.to_string())).clone()
     }
 
     /// Returns the group's name, or the numeric ID if it is unknown.
-    pub fn group(&mut self, id: u32) -> String {
+    pub(crate) fn group(&mut self, id: u32) -> String {
         let name = || Group::from_gid(Gid::from_raw(id)).ok().flatten().map(|group| group.name);
         self.groups.entry(id).or_insert_with(|| name().unwrap_or(id.to_string())).clone()
     }

@@ -13,7 +13,7 @@ const OPTIONS: [(&str, &str); 3] = [
     ("x-systemd.automount", "programs can write to the disk beneath it"),
 ];
 
-pub fn check() -> Vec<Finding> {
+pub(crate) fn check() -> Vec<Finding> {
     let table = read_lossy("/etc/fstab").unwrap_or_default();
     let mut findings = Vec::from_iter(table.lines().filter_map(check_entry));
     let generated = Path::new("/run/systemd/generator");

@@ -4,22 +4,22 @@ use std::fs;
 
 use dfs_runtime::text::read_lossy;
 
-pub fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     read("/proc/sys/kernel/hostname")
 }
 
 /// Returns a string that identifies this machine, even among machines with the same host name.
-pub fn identity() -> String {
+pub(crate) fn identity() -> String {
     format!("{} {}", host_name(), read("/etc/machine-id"))
 }
 
 /// Identifies this process's namespace of the given kind, such as `mnt`, across machines and boots.
-pub fn namespace_id(kind: &str) -> String {
+pub(crate) fn namespace_id(kind: &str) -> String {
     let namespace = fs::read_link(format!("/proc/self/ns/{kind}")).unwrap_or_default();
     format!("{} {}", boot_id(), namespace.display())
 }
 
-pub fn boot_id() -> String {
+pub(crate) fn boot_id() -> String {
     read("/proc/sys/kernel/random/boot_id")
 }
 

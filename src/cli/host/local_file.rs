@@ -17,7 +17,7 @@ use crate::interrupt;
 const ACL: &str = "system.posix_acl_access";
 
 /// An output file that is being written.
-pub struct LocalFile {
+pub(crate) struct LocalFile {
     file: File,
     /// The temporary path and the final path. `None` when writing in place, and after the rename.
     paths: Option<(PathBuf, PathBuf)>,
@@ -25,7 +25,7 @@ pub struct LocalFile {
 
 impl LocalFile {
     /// Starts writing `target`. A new file gets `mode`, less the umask.
-    pub fn create(target: &Path, mode: u16) -> io::Result<Self> {
+    pub(crate) fn create(target: &Path, mode: u16) -> io::Result<Self> {
         let is_pipe = fs::metadata(target).is_ok_and(|found| found.file_type().is_fifo());
         // Open without truncating, to check for write permission.
         let opened = if is_pipe {
@@ -113,12 +113,12 @@ impl LocalFile {
     }
 
     /// Returns the open file, unless it is a pipe or device.
-    pub fn regular_file(&self) -> Option<&File> {
+    pub(crate) fn regular_file(&self) -> Option<&File> {
         self.file.metadata().is_ok_and(|found| found.is_file()).then_some(&self.file)
     }
 
     /// Syncs the file and renames it into place.
-    pub fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         // Some file systems report `ENOSPC` only on sync. Pipes and most devices cannot be synced.
         if let Err(error) = self.file.sync_all()
             && error.kind() != io::ErrorKind::InvalidInput

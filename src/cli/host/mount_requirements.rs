@@ -9,7 +9,7 @@ use crate::failure::error_text;
 
 /// The result of one check. `fix` is a shell command that resolves the issue.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Finding {
+pub(crate) enum Finding {
     Passed(String),
     /// Nodes and mounts work, but with a limitation.
     Note {
@@ -24,29 +24,29 @@ pub enum Finding {
 }
 
 impl Finding {
-    pub fn is_problem(&self) -> bool {
+    pub(crate) fn is_problem(&self) -> bool {
         matches!(self, Finding::Problem { .. })
     }
 }
 
 /// Fails if this user cannot mount anything here.
-pub fn check() -> Result<(), String> {
+pub(crate) fn check() -> Result<(), String> {
     match [check_fuse_device(), check_fusermount()].into_iter().find(Finding::is_problem) {
         Some(Finding::Problem { message, fix }) => Err(format!("{message}; {fix}")),
         _ => Ok(()),
     }
 }
 
-pub fn note(message: impl Into<String>, fix: impl Into<String>) -> Finding {
+pub(crate) fn note(message: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding::Note { message: message.into(), fix: fix.into() }
 }
 
-pub fn problem(message: impl Into<String>, fix: impl Into<String>) -> Finding {
+pub(crate) fn problem(message: impl Into<String>, fix: impl Into<String>) -> Finding {
     Finding::Problem { message: message.into(), fix: fix.into() }
 }
 
 /// Checks that this user can open `/dev/fuse`.
-pub fn check_fuse_device() -> Finding {
+pub(crate) fn check_fuse_device() -> Finding {
     match OpenOptions::new().read(true).write(true).open("/dev/fuse") {
         Ok(_) => Finding::Passed("/dev/fuse can be used".into()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => problem(
@@ -70,7 +70,7 @@ fn in_path(program: &str) -> bool {
 }
 
 /// Checks for `fusermount3`, which non-root users need in order to mount.
-pub fn check_fusermount() -> Finding {
+pub(crate) fn check_fusermount() -> Finding {
     if in_path("fusermount3") {
         return Finding::Passed("fusermount3 lets ordinary users mount".into());
     }

@@ -13,24 +13,24 @@ const LINKS_MAX: u32 = 40;
 
 /// If the local `path` is inside a dfs mount, returns its absolute form and the corresponding path
 /// in the cluster.
-pub fn path_in_cluster(path: &str) -> Option<(PathBuf, String)> {
+pub(crate) fn path_in_cluster(path: &str) -> Option<(PathBuf, String)> {
     let path = std::path::absolute(path).ok()?;
     let inside = inside(&mountinfo::read().ok()?, &path)?;
     Some((path, inside.to_string_lossy().into_owned()))
 }
 
 /// The cluster of the dfs mount that holds the canonical `path`, if that can be found out.
-pub fn cluster_at(path: &Path) -> Option<ClusterId> {
+pub(crate) fn cluster_at(path: &Path) -> Option<ClusterId> {
     cluster_of(mountinfo::containing(&mountinfo::read().ok()?, path)?).ok()?
 }
 
 /// Whether `path` would be created inside a dfs mount, after following symbolic links and `..`.
-pub fn leads_into_cluster(path: &Path) -> bool {
+pub(crate) fn leads_into_cluster(path: &Path) -> bool {
     mountinfo::read().is_ok_and(|mounts| inside(&mounts, &real_path(path)).is_some())
 }
 
 /// Like [`fs::canonicalize`], for a path that need not exist.
-pub fn real_path(path: &Path) -> PathBuf {
+pub(crate) fn real_path(path: &Path) -> PathBuf {
     let mut real = PathBuf::new();
     for part in std::path::absolute(path).unwrap_or_default().components() {
         match part {
@@ -43,17 +43,17 @@ pub fn real_path(path: &Path) -> PathBuf {
 }
 
 /// Whether `path` begins with a name, and not with `/`, `.` or `..`.
-pub fn is_bare(path: &Path) -> bool {
+pub(crate) fn is_bare(path: &Path) -> bool {
     matches!(path.components().next(), Some(Component::Normal(_)))
 }
 
 /// The directory that holds the last component of `path`.
-pub fn directory_of(path: &Path) -> &Path {
+pub(crate) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A local path that leads into a dfs mount.
-pub struct MountedPath {
+pub(crate) struct MountedPath {
     pub mount: MountEntry,
     /// The corresponding path in the mount's cluster.
     pub in_cluster: PathBuf,
@@ -62,7 +62,7 @@ pub struct MountedPath {
 impl MountedPath {
     /// Follows symbolic links on the way to the mount, but makes no call to the mount itself, which
     /// may hang. Also returns the leading components, as they were written, that reach the mount.
-    pub fn find(mounts: &[MountEntry], path: &Path) -> Option<(MountedPath, PathBuf)> {
+    pub(crate) fn find(mounts: &[MountEntry], path: &Path) -> Option<(MountedPath, PathBuf)> {
         mounts.iter().find(|mount| mount.is_dfs())?;
         let mut walk = Walk::new(mounts, path, false).ok()?;
         let mut entrance = PathBuf::new();
@@ -78,7 +78,7 @@ impl MountedPath {
     /// Resolves `path` as Linux does, except that its last components need not exist. A final link
     /// is followed if `follows` says so, which learns whether that link is in dfs. Returns `None`
     /// if the path ends outside dfs.
-    pub fn resolve(
+    pub(crate) fn resolve(
         mounts: &[MountEntry],
         path: &Path,
         follows: impl Fn(bool) -> bool,
@@ -156,7 +156,7 @@ impl<'a> Walk<'a> {
 }
 
 /// Whether dfs is mounted at `point`, even if another mount hides it.
-pub fn is_mounted(point: &Path) -> bool {
+pub(crate) fn is_mounted(point: &Path) -> bool {
     mountinfo::read().unwrap_or_default().iter().any(|mount| mount.is_dfs() && mount.point == point)
 }
 

@@ -8,19 +8,19 @@ use jiff::tz::TimeZone;
 const RECENT_SECONDS: u64 = 31_556_952 / 2;
 
 /// Returns this machine's wall-clock time.
-pub fn now() -> Timestamp {
+pub(crate) fn now() -> Timestamp {
     let now = jiff::Timestamp::now();
     Timestamp { seconds: now.as_second(), nanos: now.subsec_nanosecond().unsigned_abs() }
 }
 
 /// Formats like `ls -l`: `Dec 17 08:30`, or `Dec 17  2024` if the time is not recent.
-pub fn short(time: Timestamp, now: Timestamp) -> String {
+pub(crate) fn short(time: Timestamp, now: Timestamp) -> String {
     let recent = time.seconds.abs_diff(now.seconds) < RECENT_SECONDS;
     format(time, TimeZone::system(), if recent { "%b %e %H:%M" } else { "%b %e  %Y" })
 }
 
 /// Formats like `stat`: `2026-12-17 08:30:00.123456789 +0000`.
-pub fn full(time: Timestamp) -> String {
+pub(crate) fn full(time: Timestamp) -> String {
     format(time, TimeZone::system(), "%Y-%m-%d %H:%M:%S%.9f %z")
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 /// Adds a name to a JSON object. Names may be any bytes, but JSON is UTF-8. A name that is not
 /// UTF-8 gets replacement characters, and its exact bytes are added as `<key>_hex`.
-pub fn put_name(value: &mut Value, key: &str, name: &[u8]) {
+pub(crate) fn put_name(value: &mut Value, key: &str, name: &[u8]) {
     value[key] = String::from_utf8_lossy(name).into();
     if std::str::from_utf8(name).is_err() {
         value[format!("{key}_hex")] =
@@ -16,7 +16,7 @@ pub fn put_name(value: &mut Value, key: &str, name: &[u8]) {
     }
 }
 
-pub fn attributes_json(attributes: &Attributes) -> Value {
+pub(crate) fn attributes_json(attributes: &Attributes) -> Value {
     json!({
         "kind": kind_text(attributes.kind),
         "ino": attributes.ino.0,
@@ -29,7 +29,7 @@ pub fn attributes_json(attributes: &Attributes) -> Value {
     })
 }
 
-pub fn kind_text(kind: FileKind) -> &'static str {
+pub(crate) fn kind_text(kind: FileKind) -> &'static str {
     match kind {
         FileKind::File => "file",
         FileKind::Directory => "directory",
@@ -42,7 +42,7 @@ pub fn kind_text(kind: FileKind) -> &'static str {
 }
 
 /// Formats the file type and permissions like `ls -l`.
-pub fn mode_text(attributes: &Attributes) -> String {
+pub(crate) fn mode_text(attributes: &Attributes) -> String {
     let mut text = String::from(match attributes.kind {
         FileKind::File => "-",
         FileKind::Directory => "d",
@@ -67,7 +67,7 @@ pub fn mode_text(attributes: &Attributes) -> String {
 }
 
 /// Seconds since 1970 with nanoseconds, as `stat -c %.Y` prints them.
-pub fn time_text(time: Timestamp) -> String {
+pub(crate) fn time_text(time: Timestamp) -> String {
     // `time.nanos` counts forward even before 1970: -0.5 s is stored as -1 s plus 0.5 s.
     let nanos = i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos);
     let sign = if nanos < 0 { "-" } else { "" };
@@ -75,7 +75,7 @@ pub fn time_text(time: Timestamp) -> String {
 }
 
 /// Formats a size with a binary unit: `980B`, `1.5KiB`.
-pub fn size_text(bytes: u64) -> String {
+pub(crate) fn size_text(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes}B");
@@ -90,13 +90,13 @@ pub fn size_text(bytes: u64) -> String {
 }
 
 /// Formats a file count and total size: `2 files (1.5KiB)`.
-pub fn files_text(files: u64, bytes: u64) -> String {
+pub(crate) fn files_text(files: u64, bytes: u64) -> String {
     let noun = if files == 1 { "file" } else { "files" };
     format!("{files} {noun} ({})", size_text(bytes))
 }
 
 /// Formats a size like `ls -h`, rounding up: `980`, `1.5K`, `12M`.
-pub fn short_size_text(bytes: u64) -> String {
+pub(crate) fn short_size_text(bytes: u64) -> String {
     if bytes < 1024 {
         return bytes.to_string();
     }
@@ -114,7 +114,7 @@ pub fn short_size_text(bytes: u64) -> String {
 }
 
 /// Formats a duration: `80ms`, `2.5s`, `3m20s`, `4h05m`.
-pub fn duration_text(duration: Duration) -> String {
+pub(crate) fn duration_text(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0 => format!("{}ms", duration.as_millis()),
@@ -125,12 +125,12 @@ pub fn duration_text(duration: Duration) -> String {
 }
 
 /// Formats rows as left-aligned columns, separated by two spaces.
-pub fn table(rows: &[Vec<String>]) -> String {
+pub(crate) fn table(rows: &[Vec<String>]) -> String {
     aligned_table(rows, 0..0)
 }
 
 /// Like [`table`], but right-aligns the given range of columns.
-pub fn aligned_table(rows: &[Vec<String>], right_aligned: Range<usize>) -> String {
+pub(crate) fn aligned_table(rows: &[Vec<String>], right_aligned: Range<usize>) -> String {
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len))
         .map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0))
         .collect();

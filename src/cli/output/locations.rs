@@ -39,7 +39,7 @@ pub struct LocatedExtent {
 
 /// Summary of where a file's data is stored.
 #[derive(Clone, Debug, Default)]
-pub struct Locations {
+pub(crate) struct Locations {
     /// The nodes that hold any of its chunks, sorted.
     pub holders: Vec<Holder>,
     /// Whether the file has inline data, which is stored in the namespace.
@@ -50,7 +50,7 @@ pub struct Locations {
 
 impl Locations {
     /// Combines the holders of all extents of a file.
-    pub fn of(extents: &[LocatedExtent]) -> Self {
+    pub(crate) fn of(extents: &[LocatedExtent]) -> Self {
         let mut locations = Locations::default();
         for located in extents {
             match located.extent.source {
@@ -67,7 +67,7 @@ impl Locations {
 
     /// Lists the holders, separated by commas, plus `lost` if data is missing. A file without
     /// chunks shows `namespace` if it has inline data, and `-` if it is empty or entirely sparse.
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let lost = self.is_lost.then(|| "lost".to_string());
         let words: Vec<String> = self.holders.iter().map(Holder::text).chain(lost).collect();
         match words.is_empty() {

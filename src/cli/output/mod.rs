@@ -11,7 +11,7 @@ use crate::failure::Failure;
 use crate::names;
 
 /// Writes a complete result to stdout. Fails if not all of it can be written.
-pub fn print(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn print(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     out.write_all(bytes)
         .and_then(|()| out.flush())
@@ -21,7 +21,7 @@ pub fn print(bytes: &[u8]) -> Result<(), Failure> {
 /// Like [`print`], but on a terminal replaces control characters with `?`, as `ls` does. This
 /// prevents escape sequence injection through file names. Line breaks remain, so each name must
 /// also pass through [`names::shown`].
-pub fn print_text(text: &[u8]) -> Result<(), Failure> {
+pub(crate) fn print_text(text: &[u8]) -> Result<(), Failure> {
     if !io::stdout().is_terminal() {
         return print(text);
     }
@@ -31,17 +31,17 @@ pub fn print_text(text: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints a warning to stderr, in the format of a failure.
-pub fn warn(line: String) {
+pub(crate) fn warn(line: String) {
     note(format!("warning: {line}"));
 }
 
 /// Prints one line to stderr. A closed stderr does not fail the command.
-pub fn note(line: String) {
+pub(crate) fn note(line: String) {
     Failure::new(line).report();
 }
 
 /// Prints a result as JSON if `json` is set, and as text otherwise.
-pub fn print_either<T: AsRef<[u8]>>(
+pub(crate) fn print_either<T: AsRef<[u8]>>(
     json: bool,
     value: impl FnOnce() -> serde_json::Value,
     text: impl FnOnce() -> T,
@@ -50,7 +50,7 @@ pub fn print_either<T: AsRef<[u8]>>(
 }
 
 /// Also escapes the unsafe characters that JSON permits in strings.
-pub fn print_json(value: serde_json::Value) -> Result<(), Failure> {
+pub(crate) fn print_json(value: serde_json::Value) -> Result<(), Failure> {
     let mut line = String::new();
     for letter in value.to_string().chars() {
         match names::is_unsafe(letter) {

@@ -21,15 +21,15 @@ const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 static REPORTS_TO_NODE: AtomicBool = AtomicBool::new(false);
 
 /// Makes this process print its progress for the node that started it.
-pub fn report_to_node() {
+pub(crate) fn report_to_node() {
     REPORTS_TO_NODE.store(true, Ordering::Relaxed);
 }
 
-pub fn print_for_node(output: &TaskOutput) {
+pub(crate) fn print_for_node(output: &TaskOutput) {
     let _ = writeln!(io::stdout(), "{}", serde_json::to_string(output).unwrap_or_default());
 }
 
-pub struct Progress {
+pub(crate) struct Progress {
     /// Hidden if stderr is not a terminal.
     bar: ProgressBar,
     files: u64,
@@ -41,7 +41,7 @@ pub struct Progress {
 
 impl Progress {
     /// `total` is the number of bytes to copy, if known.
-    pub fn new(total: Option<u64>) -> Self {
+    pub(crate) fn new(total: Option<u64>) -> Self {
         let bar = ProgressBar::new_spinner();
         if !bar.is_hidden() {
             draw(&bar, total);
@@ -52,7 +52,7 @@ impl Progress {
 
     /// Reports progress only on a terminal. For commands that run from cron, which mails any output
     /// to the user.
-    pub fn on_terminal(total: Option<u64>) -> Self {
+    pub(crate) fn on_terminal(total: Option<u64>) -> Self {
         let mut progress = Self::new(total);
         let is_reported = REPORTS_TO_NODE.load(Ordering::Relaxed);
         progress.last_logged = if is_reported { Time(0) } else { Time::NEVER };
@@ -60,7 +60,7 @@ impl Progress {
     }
 
     /// Shows nothing.
-    pub fn silent() -> Self {
+    pub(crate) fn silent() -> Self {
         Progress {
             bar: ProgressBar::hidden(),
             files: 0,
@@ -72,7 +72,7 @@ impl Progress {
     }
 
     /// Records additional completed files and bytes.
-    pub fn add(&mut self, files: u64, bytes: u64) {
+    pub(crate) fn add(&mut self, files: u64, bytes: u64) {
         self.files += files;
         self.bytes += bytes;
         self.bar.inc(bytes);
@@ -105,7 +105,7 @@ impl Drop for Progress {
 /// Runs `work`. If progress is shown on a terminal, `count` computes the total bytes on another
 /// thread. `count` receives a function that tells whether the total is still needed, and should
 /// give up with `None` once it is not.
-pub fn with_total<R>(
+pub(crate) fn with_total<R>(
     mut progress: Progress,
     count: impl Fn(&dyn Fn() -> bool) -> Option<u64> + Sync,
     work: impl FnOnce(&mut Progress) -> R,

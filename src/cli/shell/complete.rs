@@ -19,14 +19,14 @@ use crate::names::is_unsafe;
 const ENTRIES_MAX: usize = 10_000;
 
 /// Completes words for the line editor.
-pub struct Completion {
+pub(crate) struct Completion {
     session: Rc<Session>,
     commands: Command,
     files: FilenameCompleter,
 }
 
 impl Completion {
-    pub fn new(session: Rc<Session>) -> Self {
+    pub(crate) fn new(session: Rc<Session>) -> Self {
         Completion { session, commands: Line::command(), files: FilenameCompleter::new() }
     }
 

@@ -27,7 +27,7 @@ use session::{Next, Session};
 const HISTORY_LINES_MAX: usize = 1000;
 
 /// Runs commands until EOF or `exit`.
-pub fn run(global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(global: &Global) -> Result<(), Failure> {
     let session = Rc::new(Session::open(global)?);
     if io::stdin().is_terminal() { run_interactive(&session) } else { run_script(&session) }
 }

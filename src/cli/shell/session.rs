@@ -22,7 +22,7 @@ use crate::store::{Store, TreePath, require_directory};
 #[derive(Debug, Parser)]
 #[command(name = "dfs", about = "Shell commands", max_term_width = 100)]
 #[command(no_binary_name = true, subcommand_required = true)]
-pub struct Line {
+pub(crate) struct Line {
     /// Print JSON (ls, stat, locate, df, du, quota, diff, snapshot, status, top, fsck, put -r,
     /// put --tar, get -r, save, restore, bench)
     #[arg(long, global = true)]
@@ -33,7 +33,7 @@ pub struct Line {
 
 /// The shell's built-in commands, plus the regular `dfs` commands.
 #[derive(Debug, Subcommand)]
-pub enum ShellCommand {
+pub(crate) enum ShellCommand {
     /// Change the current directory
     Cd {
         /// [default: the root]
@@ -52,13 +52,13 @@ pub enum ShellCommand {
 
 /// Whether the shell continues after a line.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next {
+pub(crate) enum Next {
     Continue,
     Exit,
 }
 
 /// The session that all commands share, and the current directory.
-pub struct Session {
+pub(crate) struct Session {
     global: Global,
     store: RefCell<Rc<Store>>,
     /// The current directory in the cluster.
@@ -71,7 +71,7 @@ pub struct Session {
 
 impl Session {
     /// Connects to the cluster.
-    pub fn open(global: &Global) -> Result<Self, Failure> {
+    pub(crate) fn open(global: &Global) -> Result<Self, Failure> {
         Ok(Session {
             global: global.clone(),
             store: RefCell::new(Rc::new(Store::open(global)?)),
@@ -83,7 +83,7 @@ impl Session {
 
     /// Returns the cluster connection. Reconnects if the session has ended, for example because the
     /// machine was suspended or the cluster was replaced.
-    pub fn store(&self) -> Result<Rc<Store>, Failure> {
+    pub(crate) fn store(&self) -> Result<Rc<Store>, Failure> {
         if self.store.borrow().is_over() {
             *self.store.borrow_mut() = Rc::new(Store::open(&self.global)?);
         }
@@ -94,7 +94,7 @@ impl Session {
     }
 
     /// Parses and runs one line.
-    pub fn run(&self, line: &str) -> Result<Next, Failure> {
+    pub(crate) fn run(&self, line: &str) -> Result<Next, Failure> {
         let Some(mut words) = shlex::split(line) else {
             return Err(Failure::Usage("unterminated quote".to_string()));
         };

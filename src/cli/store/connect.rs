@@ -24,7 +24,7 @@ pub(super) fn options(global: &Global) -> Result<Options, Failure> {
 }
 
 /// Reads the file given with `--secret-file`.
-pub fn secret(global: &Global) -> Result<Option<SecretFile>, Failure> {
+pub(crate) fn secret(global: &Global) -> Result<Option<SecretFile>, Failure> {
     global.secret_file.as_deref().map(SecretFile::open).transpose().map_err(Failure::new)
 }
 
@@ -41,7 +41,7 @@ pub(super) fn restoring(global: &Global, error: &Error) -> Option<Failure> {
 }
 
 /// Turns a connection error into a message with advice.
-pub fn unreachable(global: &Global, error: Error) -> Failure {
+pub(crate) fn unreachable(global: &Global, error: Error) -> Failure {
     let list = list(&global.nodes);
     match error.status {
         Status::Unavailable | Status::TimedOut | Status::Disconnected | Status::NotMember => {
@@ -77,7 +77,7 @@ pub fn unreachable(global: &Global, error: Error) -> Failure {
 
 /// Fails early if every node address is unresolvable, unreachable or has no listener. Allows time
 /// for a node that is still starting, but does not accept another user's by default.
-pub fn check_listeners(global: &Global) -> Result<(), Failure> {
+pub(crate) fn check_listeners(global: &Global) -> Result<(), Failure> {
     let Some(found) = probe::why_unreachable(&global.nodes, global.op_timeout) else {
         let is_trusted = !global.named.is_empty() || global.secret_file.is_some();
         return if is_trusted {
@@ -97,6 +97,6 @@ pub fn check_listeners(global: &Global) -> Result<(), Failure> {
     Err(Failure::new(format!("{}; {advice}", found.why)))
 }
 
-pub fn list(nodes: &[Address]) -> String {
+pub(crate) fn list(nodes: &[Address]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }

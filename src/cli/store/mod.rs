@@ -6,7 +6,7 @@
 mod connect;
 mod fsck;
 mod path;
-pub mod subtrees;
+pub(crate) mod subtrees;
 mod transfer;
 
 use std::collections::BTreeMap;
@@ -28,8 +28,8 @@ use dfs_proto::wire::sessions::SessionReport;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{getegid, geteuid};
 
-pub use self::connect::{check_listeners, list, secret, unreachable};
-pub use self::path::TreePath;
+pub(crate) use self::connect::{check_listeners, list, secret, unreachable};
+pub(crate) use self::path::TreePath;
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::host::mounts;
@@ -359,7 +359,7 @@ impl Store {
 }
 
 /// Returns `found`, the attributes of `path`, if it is a directory.
-pub fn require_directory(path: &TreePath, found: Attributes) -> Result<Attributes, Failure> {
+pub(crate) fn require_directory(path: &TreePath, found: Attributes) -> Result<Attributes, Failure> {
     if found.kind != FileKind::Directory {
         return Err(Failure::status(path.display(), Status::NotDirectory));
     }
@@ -383,7 +383,7 @@ fn not_found(path: &TreePath) -> Failure {
 }
 
 /// Returns the user and group of this process, and its umask.
-pub fn ids_and_umask() -> (u32, u32, u16) {
+pub(crate) fn ids_and_umask() -> (u32, u32, u16) {
     // Reading the umask briefly changes it, but no other thread of this process creates files.
     let mask = umask(Mode::from_bits_truncate(0o022));
     umask(mask);

@@ -9,7 +9,11 @@ use crate::failure::Failure;
 
 /// Measures a subtree. As a side effect, mounts flush their pending changes in it. Returns `None`
 /// if the cluster has no memory left to cache the totals.
-pub fn totals(store: &Store, path: &TreePath, ino: InodeId) -> Result<Option<Totals>, Failure> {
+pub(crate) fn totals(
+    store: &Store,
+    path: &TreePath,
+    ino: InodeId,
+) -> Result<Option<Totals>, Failure> {
     match store.client().totals_at(ino) {
         Ok(totals) => Ok(Some(totals)),
         Err(Status::NoSpace) => Ok(None),
@@ -18,7 +22,7 @@ pub fn totals(store: &Store, path: &TreePath, ino: InodeId) -> Result<Option<Tot
 }
 
 /// Builds the error message for a failed subtree operation, with advice.
-pub fn explain(what: String, status: Status) -> Failure {
+pub(crate) fn explain(what: String, status: Status) -> Failure {
     match status {
         Status::TimedOut => Failure::new(format!(
             "{what}: {status}; a mount may still be flushing writes to this directory"

@@ -22,10 +22,10 @@ use crate::shortage;
 
 /// Identifies a source file, so that its hard links can be recreated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LinkId(pub u64);
+pub(crate) struct LinkId(pub u64);
 
 /// A directory entry to create.
-pub struct NewEntry {
+pub(crate) struct NewEntry {
     pub parent: InodeId,
     pub name: Name,
     /// The final path, for messages.
@@ -38,14 +38,14 @@ pub struct NewEntry {
 }
 
 /// A file's index in the batch, with either an offset and the data for it, or a read error.
-pub type FilePiece = (usize, Result<(u64, Bytes), String>);
+pub(crate) type FilePiece = (usize, Result<(u64, Bytes), String>);
 
 /// The end offset written in each file of a batch, and the indices of the files whose data could
 /// not be copied.
-pub type Written = (Vec<u64>, BTreeSet<usize>);
+pub(crate) type Written = (Vec<u64>, BTreeSet<usize>);
 
 /// Metadata that has yet to be applied to an inode.
-pub struct PendingMetadata {
+pub(crate) struct PendingMetadata {
     pub ino: InodeId,
     pub display_path: String,
     pub metadata: EntryMetadata,
@@ -53,7 +53,7 @@ pub struct PendingMetadata {
 
 /// What to do if the cluster refuses an entry, its data or an attribute.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum OnRefusal {
+pub(crate) enum OnRefusal {
     Abort,
     /// Add a message to [`TreeBuilder::errors`] and continue. Abort anyway once more than
     /// `no_space_max` entries have failed because the cluster is full: each of those failures takes
@@ -64,7 +64,7 @@ pub enum OnRefusal {
 }
 
 /// Whether an error concerns one entry, so that other entries may still succeed.
-pub fn is_refusal(status: Status) -> bool {
+pub(crate) fn is_refusal(status: Status) -> bool {
     use Status::*;
     let is_conflict = matches!(status, IsDirectory | NotDirectory | NotEmpty | OtherQuota);
     let is_invalid = matches!(status, InvalidArgument | NotSupported | NameTooLong | Range);
@@ -78,7 +78,7 @@ fn lacks_space(status: Status) -> bool {
 }
 
 /// Creates entries batch by batch, and tracks hard links and directories across batches.
-pub struct TreeBuilder<'a> {
+pub(crate) struct TreeBuilder<'a> {
     client: &'a Client,
     /// The inode created for each group of hard links.
     pub links: HashMap<LinkId, InodeId>,
@@ -96,12 +96,12 @@ pub struct TreeBuilder<'a> {
     without_space: BTreeSet<String>,
 }
 
-pub fn cannot_create(display_path: &str) -> impl Fn(Status) -> Failure {
+pub(crate) fn cannot_create(display_path: &str) -> impl Fn(Status) -> Failure {
     move |status| Failure::status(format!("cannot create {display_path}"), status)
 }
 
 impl<'a> TreeBuilder<'a> {
-    pub fn new(client: &'a Client) -> Self {
+    pub(crate) fn new(client: &'a Client) -> Self {
         TreeBuilder {
             client,
             links: HashMap::new(),
@@ -116,7 +116,7 @@ impl<'a> TreeBuilder<'a> {
 
     /// Creates a batch of entries. `content` receives the indices of the new regular files and
     /// yields their data in that order. A file whose data cannot be copied is removed again.
-    pub fn create_batch<I: Iterator<Item = FilePiece>>(
+    pub(crate) fn create_batch<I: Iterator<Item = FilePiece>>(
         &mut self,
         entries: &mut [NewEntry],
         content: impl FnOnce(Vec<usize>) -> I,
@@ -125,7 +125,7 @@ impl<'a> TreeBuilder<'a> {
     }
 
     /// Like [`Self::create_batch`], but `write` writes the data of the files at the given indices.
-    pub fn create_batch_with(
+    pub(crate) fn create_batch_with(
         &mut self,
         entries: &mut [NewEntry],
         write: impl FnOnce(&mut Self, &[NewEntry], Vec<usize>) -> Result<Written, Failure>,
@@ -167,7 +167,7 @@ impl<'a> TreeBuilder<'a> {
     }
 
     /// Handles an error on one entry. Returns `Ok` if `on_refusal` lets the command continue.
-    pub fn tolerate(&mut self, display_path: &str, status: Status) -> Result<(), Failure> {
+    pub(crate) fn tolerate(&mut self, display_path: &str, status: Status) -> Result<(), Failure> {
         if lacks_space(status) {
             self.space_error = Some(status);
         }
@@ -185,14 +185,14 @@ impl<'a> TreeBuilder<'a> {
     }
 
     /// Sets [`Self::shortage`] if a quota refused a change that adds `entries` to the directory.
-    pub fn diagnose_quota(&mut self, status: Status, directory: InodeId, entries: u64) {
+    pub(crate) fn diagnose_quota(&mut self, status: Status, directory: InodeId, entries: u64) {
         if status == Status::QuotaExceeded && self.shortage.is_none() {
             self.shortage = shortage::in_quota(self.client, directory, entries);
         }
     }
 
     /// Like [`Failure::status`], but names the resource that ran out.
-    pub fn failure(&self, what: String, status: Status) -> Failure {
+    pub(crate) fn failure(&self, what: String, status: Status) -> Failure {
         match self.shortage.as_deref().filter(|_| lacks_space(status)) {
             None => Failure::status(what, status),
             cause => Failure::explained(what, status, cause),
@@ -200,7 +200,7 @@ impl<'a> TreeBuilder<'a> {
     }
 
     /// Applies the deferred directory metadata.
-    pub fn finish(&mut self) -> Result<(), Failure> {
+    pub(crate) fn finish(&mut self) -> Result<(), Failure> {
         let directories = std::mem::take(&mut self.directories);
         let all = directories
             .iter()
@@ -350,7 +350,7 @@ impl<'a> TreeBuilder<'a> {
     }
 
     /// Like the free function [`set_metadata`], but handles errors according to `on_refusal`.
-    pub fn set_metadata<'t>(
+    pub(crate) fn set_metadata<'t>(
         &mut self,
         inodes: impl Iterator<Item = (InodeId, &'t str, &'t EntryMetadata, u64)>,
     ) -> Result<(), Failure> {

@@ -14,7 +14,7 @@ use super::read::{DataExtent, ExtentData};
 
 /// One side of a [`Pair`]: the inode that the name refers to in one directory.
 #[derive(Clone, Copy, Debug)]
-pub struct Side {
+pub(crate) struct Side {
     pub attributes: Attributes,
     /// False if a mount holds the write delegation, so that the attributes may be stale.
     pub is_valid: bool,
@@ -23,7 +23,7 @@ pub struct Side {
 
 impl Side {
     /// Wraps the result of a path lookup, whose origin is unknown.
-    pub fn of(attributes: Attributes) -> Side {
+    pub(crate) fn of(attributes: Attributes) -> Side {
         Side { attributes, is_valid: true, origin: Origin::default() }
     }
 
@@ -43,7 +43,7 @@ impl Side {
 
 /// A name that exists in at least one of the two directories.
 #[derive(Clone, Debug)]
-pub struct Pair {
+pub(crate) struct Pair {
     pub name: Name,
     pub old: Option<Side>,
     pub new: Option<Side>,
@@ -51,7 +51,7 @@ pub struct Pair {
 
 /// Returns the entries that may differ between two directories, sorted by name. If mounts are
 /// writing there, call [`Client::totals_at`] first, which makes them flush their changes.
-pub fn pairs(client: &Client, old: InodeId, new: InodeId) -> Result<Vec<Pair>, Status> {
+pub(crate) fn pairs(client: &Client, old: InodeId, new: InodeId) -> Result<Vec<Pair>, Status> {
     let mut all: BTreeMap<Name, [Option<Side>; 2]> = BTreeMap::new();
     for (side, ino) in [old, new].into_iter().enumerate() {
         let mut listing = ReadDir::new(client, ino);
@@ -74,7 +74,7 @@ pub fn pairs(client: &Client, old: InodeId, new: InodeId) -> Result<Vec<Pair>, S
 }
 
 /// Returns the origins of up to one listing page of inodes.
-pub fn origins(
+pub(crate) fn origins(
     client: &Client,
     inos: impl Iterator<Item = InodeId>,
 ) -> Result<Vec<Origin>, Status> {
@@ -91,7 +91,7 @@ pub fn origins(
 
 /// Returns the ranges below `size` where two files do not share storage, so that their contents may
 /// differ. Each range comes with a flag that is false if the old file has a hole there.
-pub fn unshared_ranges(
+pub(crate) fn unshared_ranges(
     old: &[DataExtent],
     new: &[DataExtent],
     size: u64,

@@ -14,21 +14,21 @@ use crate::failure::Failure;
 use crate::pipelined::{CtrlC, pipelined};
 
 /// Files up to this size are buffered in memory; larger files are streamed.
-pub const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 /// See [`batch_weight`].
 const LARGE_FILE_DISCOUNT: u64 = 8;
 
 /// Returns how much a file counts toward the byte limit of a batch. Large files are discounted,
 /// because they are streamed rather than buffered, and every batch costs an extra round trip.
-pub fn batch_weight(size: u64) -> u64 {
+pub(crate) fn batch_weight(size: u64) -> u64 {
     if size <= SMALL_FILE_BYTES_MAX { size } else { size / LARGE_FILE_DISCOUNT }
 }
 
 /// The ranges of a sparse file that contain data. `None` if the file has no holes.
-pub type DataRanges = Option<Vec<ByteRange>>;
+pub(crate) type DataRanges = Option<Vec<ByteRange>>;
 
 /// Returns the data ranges of a file. Fetches the layout only if the block count indicates holes.
-pub fn data_ranges(client: &Client, file: &Attributes) -> Result<DataRanges, Status> {
+pub(crate) fn data_ranges(client: &Client, file: &Attributes) -> Result<DataRanges, Status> {
     if file.blocks.saturating_mul(512) >= file.size {
         return Ok(None);
     }
@@ -48,7 +48,7 @@ pub fn data_ranges(client: &Client, file: &Attributes) -> Result<DataRanges, Sta
 
 /// Reads the files in order, passing the file index, offset and result of each read to `on_read`.
 /// Returns the indices of the files that changed after their attributes were fetched.
-pub fn read_files(
+pub(crate) fn read_files(
     client: &Client,
     files: &[(Attributes, DataRanges)],
     mut on_read: impl FnMut(usize, u64, Result<Bytes, Status>) -> Result<(), Failure>,

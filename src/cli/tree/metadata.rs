@@ -9,7 +9,7 @@ use dfs_runtime::clock;
 use super::read::Details;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EntryMetadata {
+pub(crate) struct EntryMetadata {
     pub kind: NewKind,
     pub mode: u16,
     /// User and group.
@@ -23,13 +23,13 @@ pub struct EntryMetadata {
 
 impl EntryMetadata {
     /// Defaults for a directory that the source implies but does not describe.
-    pub fn default_directory() -> Self {
+    pub(crate) fn default_directory() -> Self {
         let kind = NewKind::Directory;
         let mtime = clock::wall();
         EntryMetadata { kind, mode: 0o755, owner: (0, 0), mtime, size: 0, xattrs: Vec::new() }
     }
 
-    pub fn is_directory(&self) -> bool {
+    pub(crate) fn is_directory(&self) -> bool {
         self.kind == NewKind::Directory
     }
 }

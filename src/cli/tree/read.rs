@@ -17,11 +17,11 @@ use crate::pipelined::{CtrlC, pipelined};
 
 /// The root's extended attribute that holds the save history for `dfs status`. It is never copied
 /// or saved.
-pub const SAVES_ATTRIBUTE: &[u8] = dfs_proto::wire::saves::HISTORY_ATTRIBUTE;
+pub(crate) const SAVES_ATTRIBUTE: &[u8] = dfs_proto::wire::saves::HISTORY_ATTRIBUTE;
 
 /// All metadata of an inode.
 #[derive(Clone, Debug)]
-pub struct Details {
+pub(crate) struct Details {
     pub attributes: Attributes,
     /// The symlink target; empty for other file types.
     pub target: Vec<u8>,
@@ -29,13 +29,13 @@ pub struct Details {
     pub xattrs: Vec<(Vec<u8>, Bytes)>,
 }
 
-pub fn look_up(client: &Client, parent: InodeId, name: &Name) -> Result<InodeId, Status> {
+pub(crate) fn look_up(client: &Client, parent: InodeId, name: &Name) -> Result<InodeId, Status> {
     Ok(dfs_client::blocking::queries::lookup(client, parent, name)?.ino)
 }
 
 /// Fetches the details of each inode. Each input item holds the `attributes` and `attributes_valid`
 /// fields of a [`DirectoryEntry`]. Attributes that may be stale are fetched again.
-pub fn details(
+pub(crate) fn details(
     client: &Client,
     names: impl Iterator<Item = (Attributes, bool)>,
 ) -> Vec<Result<Details, Status>> {
@@ -76,7 +76,7 @@ pub fn details(
 }
 
 /// Like [`details`], for a single inode whose attributes are current.
-pub fn details_of(client: &Client, attributes: Attributes) -> Result<Details, Status> {
+pub(crate) fn details_of(client: &Client, attributes: Attributes) -> Result<Details, Status> {
     details(client, std::iter::once((attributes, true))).remove(0)
 }
 
@@ -133,7 +133,7 @@ fn add_xattrs(
 
 /// Lists a directory with the details of each entry. Omits entries that are removed concurrently,
 /// and the staging directories of running commands.
-pub fn directory(client: &Client, ino: InodeId) -> Result<BTreeMap<Name, Details>, Status> {
+pub(crate) fn directory(client: &Client, ino: InodeId) -> Result<BTreeMap<Name, Details>, Status> {
     let mut listing = ReadDir::new(client, ino);
     let mut results = BTreeMap::new();
     while let Some(mut entries) = listing.next_page()? {
@@ -153,7 +153,7 @@ pub fn directory(client: &Client, ino: InodeId) -> Result<BTreeMap<Name, Details
 /// Returns the total file size of a subtree, for the progress display. Gives up with `None` on an
 /// error, or once `is_needed` returns false. `is_excluded` receives each entry's relative path and
 /// whether it is a directory.
-pub fn total_size(
+pub(crate) fn total_size(
     client: &Client,
     root: &Attributes,
     is_excluded: &dyn Fn(&Path, bool) -> bool,
@@ -185,7 +185,7 @@ pub fn total_size(
 
 /// The extent map of a file.
 #[derive(Clone, Debug)]
-pub struct Layout {
+pub(crate) struct Layout {
     /// The attributes at the time the layout was read.
     pub attributes: Attributes,
     /// Sorted by offset. Gaps are holes.
@@ -195,13 +195,13 @@ pub struct Layout {
 }
 
 #[derive(Clone, Debug)]
-pub struct DataExtent {
+pub(crate) struct DataExtent {
     pub range: ByteRange,
     pub content: ExtentData,
 }
 
 #[derive(Clone, Debug)]
-pub enum ExtentData {
+pub(crate) enum ExtentData {
     Inline(Bytes),
     /// Chunk data starting at offset `skip`. `total` is the length of the entire chunk.
     Chunk {
@@ -212,7 +212,7 @@ pub enum ExtentData {
 }
 
 /// Fetches the layouts of the files, in order. An unlinked file yields `Stale`.
-pub fn layouts<'a, T: 'a>(
+pub(crate) fn layouts<'a, T: 'a>(
     client: &'a Client,
     files: impl Iterator<Item = (T, InodeId)> + 'a,
 ) -> impl Iterator<Item = (T, Result<Layout, Status>)> + 'a {

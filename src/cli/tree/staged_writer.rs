@@ -29,7 +29,7 @@ const STAGED_BYTES: u64 = 256 << 20;
 
 /// A cluster directory that receives new entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Parent {
+pub(crate) struct Parent {
     pub ino: InodeId,
     /// The value of [`StagedWriter::round`] when the directory was created, or 0 if it already
     /// existed. A directory created in the current round is still staged.
@@ -38,20 +38,20 @@ pub struct Parent {
 
 impl Parent {
     /// Refers to a directory that existed before this copy.
-    pub fn preexisting(ino: InodeId) -> Self {
+    pub(crate) fn preexisting(ino: InodeId) -> Self {
         Parent { ino, round: 0 }
     }
 
-    pub fn is_preexisting(&self) -> bool {
+    pub(crate) fn is_preexisting(&self) -> bool {
         self.round == 0
     }
 }
 
 /// The data of a new file, as pairs of offset and bytes.
-pub type Content<'c> = Box<dyn Iterator<Item = io::Result<(u64, Bytes)>> + 'c>;
+pub(crate) type Content<'c> = Box<dyn Iterator<Item = io::Result<(u64, Bytes)>> + 'c>;
 
 /// The outcome of creating an entry.
-pub enum Created {
+pub(crate) enum Created {
     Directory(Parent),
     /// A non-directory was created.
     NonDirectory,
@@ -60,7 +60,7 @@ pub enum Created {
 }
 
 /// An entry to create, at its final location.
-pub struct EntrySpec {
+pub(crate) struct EntrySpec {
     pub parent: Parent,
     pub name: Name,
     /// The final path, for messages.
@@ -74,7 +74,7 @@ pub struct EntrySpec {
 }
 
 /// A pending rename from the staging directory to the destination.
-pub struct Move {
+pub(crate) struct Move {
     from: (InodeId, Name),
     pub to: (InodeId, Name),
     pub display_path: String,
@@ -82,20 +82,20 @@ pub struct Move {
 }
 
 impl Move {
-    pub fn call(&self, mode: RenameMode) -> Call {
+    pub(crate) fn call(&self, mode: RenameMode) -> Call {
         write::rename(self.from.0, self.from.1.clone(), self.to.0, self.to.1.clone(), mode)
     }
 }
 
 /// The number and total size of the non-directories that [`StagedWriter::discard`] removed.
 #[derive(Default)]
-pub struct Discarded {
+pub(crate) struct Discarded {
     pub files: u64,
     pub bytes: u64,
 }
 
 /// Collects entries into batches, stages them, and publishes them in rounds.
-pub struct StagedWriter<'a> {
+pub(crate) struct StagedWriter<'a> {
     client: &'a Client,
     pub builder: TreeBuilder<'a>,
     /// Created on first use.
@@ -116,7 +116,7 @@ pub struct StagedWriter<'a> {
 
 impl<'a> StagedWriter<'a> {
     /// Creates a writer that skips refused entries. See [`OnRefusal::Continue`] for `no_space_max`.
-    pub fn new(client: &'a Client, no_space_max: usize) -> Self {
+    pub(crate) fn new(client: &'a Client, no_space_max: usize) -> Self {
         let mut builder = TreeBuilder::new(client);
         builder.on_refusal = OnRefusal::Continue { no_space_max };
         StagedWriter {
@@ -137,27 +137,27 @@ impl<'a> StagedWriter<'a> {
     }
 
     /// Whether a batch of this size should be flushed.
-    pub fn is_batch_full(entries: usize, bytes: u64) -> bool {
+    pub(crate) fn is_batch_full(entries: usize, bytes: u64) -> bool {
         entries >= BATCH_ENTRIES || bytes >= BATCH_BYTES
     }
 
     /// Whether it is time to call [`StagedWriter::stage`].
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         Self::is_batch_full(self.batch.len(), self.bytes)
     }
 
     /// Whether it is time to call [`StagedWriter::publish`].
-    pub fn is_round_full(&self) -> bool {
+    pub(crate) fn is_round_full(&self) -> bool {
         self.staged_entries >= STAGED_ENTRIES || self.staged_bytes >= STAGED_BYTES
     }
 
     /// Whether the directory was created since the last [`StagedWriter::publish`].
-    pub fn is_staged(&self, directory: Parent) -> bool {
+    pub(crate) fn is_staged(&self, directory: Parent) -> bool {
         directory.round == self.round
     }
 
     /// Adds an entry to the current batch.
-    pub fn add(&mut self, spec: EntrySpec, content: Content<'a>) -> Result<(), Failure> {
+    pub(crate) fn add(&mut self, spec: EntrySpec, content: Content<'a>) -> Result<(), Failure> {
         let new = self.redirect(spec)?;
         self.bytes += new.metadata.size;
         self.batch.push(new);
@@ -167,7 +167,7 @@ impl<'a> StagedWriter<'a> {
 
     /// Creates a directory immediately, so that entries can be added to it. Returns `None` if the
     /// cluster refuses; see [`TreeBuilder::errors`].
-    pub fn make_directory(&mut self, spec: EntrySpec) -> Result<Option<Parent>, Failure> {
+    pub(crate) fn make_directory(&mut self, spec: EntrySpec) -> Result<Option<Parent>, Failure> {
         let mut new = [self.redirect(spec)?];
         self.builder.create_batch(&mut new, |_| std::iter::empty())?;
         self.cancel_failed_moves(&new);
@@ -212,7 +212,7 @@ impl<'a> StagedWriter<'a> {
 
     /// Creates the current batch and returns the outcome for each entry, in order. `on_bytes` is
     /// called with the length of each read.
-    pub fn stage(&mut self, mut on_bytes: impl FnMut(u64)) -> Result<Vec<Created>, Failure> {
+    pub(crate) fn stage(&mut self, mut on_bytes: impl FnMut(u64)) -> Result<Vec<Created>, Failure> {
         let mut batch = std::mem::take(&mut self.batch);
         let contents = std::mem::take(&mut self.contents);
         self.builder.create_batch(&mut batch, |files| {
@@ -250,7 +250,7 @@ impl<'a> StagedWriter<'a> {
     /// Renames the staged entries into place, except those that wait for
     /// [`StagedWriter::publish_type_changes`]. Returns the renames that failed, which the caller
     /// must retry or pass to [`StagedWriter::discard`].
-    pub fn publish(&mut self) -> Vec<(Move, Status)> {
+    pub(crate) fn publish(&mut self) -> Vec<(Move, Status)> {
         let moves = std::mem::take(&mut self.moves).into_iter();
         let (deferred, moves) = moves.partition(|rename| rename.changes_type);
         self.moves = deferred;
@@ -262,7 +262,7 @@ impl<'a> StagedWriter<'a> {
 
     /// Publishes the entries that turn a file into a directory or vice versa; call it once they are
     /// complete. The old entries are swapped into the staging directory and removed with it.
-    pub fn publish_type_changes(&mut self) -> Vec<(Move, Status)> {
+    pub(crate) fn publish_type_changes(&mut self) -> Vec<(Move, Status)> {
         let moves = std::mem::take(&mut self.moves);
         self.run_moves(moves, RenameMode::Exchange)
     }
@@ -287,7 +287,7 @@ impl<'a> StagedWriter<'a> {
 
     /// Adds the failed renames to [`TreeBuilder::errors`], and removes their entries. Staged data
     /// does not count against the destination's quota, so it could otherwise fill the cluster.
-    pub fn discard(&mut self, failed: &[(Move, Status)]) -> Result<Discarded, Failure> {
+    pub(crate) fn discard(&mut self, failed: &[(Move, Status)]) -> Result<Discarded, Failure> {
         let mut discarded = Discarded::default();
         let mut files = HashSet::new();
         for (Move { from, to, display_path, .. }, status) in failed {
@@ -321,12 +321,12 @@ impl<'a> StagedWriter<'a> {
     }
 
     /// Whether [`StagedWriter::discard`] removed this directory.
-    pub fn is_discarded(&self, directory: InodeId) -> bool {
+    pub(crate) fn is_discarded(&self, directory: InodeId) -> bool {
         self.discarded_directories.contains(&directory)
     }
 
     /// Removes the staging directory, including anything unpublished.
-    pub fn clean_up(&self) -> Result<(), Status> {
+    pub(crate) fn clean_up(&self) -> Result<(), Status> {
         self.staging_dir.as_ref().map_or(Ok(()), StagingDir::clean_up)
     }
 }

@@ -27,9 +27,9 @@ use super::write;
 use crate::pipelined::{CtrlC, pipelined};
 
 /// Name prefix of the staging directories of `dfs put`.
-pub const PUT_PREFIX: &str = ".dfs-put-";
+pub(crate) const PUT_PREFIX: &str = ".dfs-put-";
 /// Name of the staging directory of `dfs restore`.
-pub const RESTORE: &str = dfs_proto::wire::saves::RESTORE_DIRECTORY;
+pub(crate) const RESTORE: &str = dfs_proto::wire::saves::RESTORE_DIRECTORY;
 /// The sticky bit marks a staging directory whose creator holds an `flock` on it while running.
 /// Older releases set neither the bit nor the lock, so their directories may be in use even though
 /// they are unlocked.
@@ -40,7 +40,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 const TARGET_XATTR: &[u8] = b"trusted.dfs.moves-to";
 
 /// A staging directory of this session.
-pub struct StagingDir<'a> {
+pub(crate) struct StagingDir<'a> {
     client: &'a Client,
     parent: InodeId,
     pub name: Name,
@@ -51,7 +51,7 @@ pub struct StagingDir<'a> {
 
 impl<'a> StagingDir<'a> {
     /// Creates a staging directory that no listing shows.
-    pub fn create_unnamed(client: &'a Client) -> Result<Self, Status> {
+    pub(crate) fn create_unnamed(client: &'a Client) -> Result<Self, Status> {
         let parent = write::created(client.call(Call::Op(Op::StageTree)))?;
         let name = staged_tree_name();
         let found = lookup(client, parent, &name)?;
@@ -60,7 +60,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Creates and locks a staging directory.
-    pub fn create(client: &'a Client, name: Name) -> Result<Self, Status> {
+    pub(crate) fn create(client: &'a Client, name: Name) -> Result<Self, Status> {
         let call = write::create(ROOT, name.clone(), NewKind::Directory, STICKY | 0o700, (0, 0));
         let Reply::Op(OpReply::Entry { attributes, .. }) = client.call(call)? else {
             return Err(Status::Malformed);
@@ -80,7 +80,7 @@ impl<'a> StagingDir<'a> {
 
     /// Returns a directory whose new files get the given replica count. A file keeps its count when
     /// it is renamed, so it must be staged with the count of its destination.
-    pub fn directory_for(&mut self, replicas: Replicas) -> Result<InodeId, Status> {
+    pub(crate) fn directory_for(&mut self, replicas: Replicas) -> Result<InodeId, Status> {
         if let Some(known) = self.by_replicas.get(&replicas) {
             return Ok(*known);
         }
@@ -93,7 +93,7 @@ impl<'a> StagingDir<'a> {
     }
 
     /// Removes the staging directory and its remaining contents.
-    pub fn clean_up(&self) -> Result<(), Status> {
+    pub(crate) fn clean_up(&self) -> Result<(), Status> {
         // Garbage collection would correct the link counts of published files only later.
         let removed = write::remove_all(self.client, self.parent, self.name.clone(), self.ino);
         if self.parent != ROOT {
@@ -104,7 +104,7 @@ impl<'a> StagingDir<'a> {
 }
 
 /// Whether this entry of the root is a staging directory.
-pub fn is_staging_dir(entry: &DirectoryEntry) -> bool {
+pub(crate) fn is_staging_dir(entry: &DirectoryEntry) -> bool {
     let name = entry.name.as_bytes();
     let Attributes { kind, mode, .. } = entry.attributes;
     kind == FileKind::Directory
@@ -115,7 +115,11 @@ pub fn is_staging_dir(entry: &DirectoryEntry) -> bool {
 /// Moves all entries of a staging directory to `into`. If an entry cannot be moved, rolls back and
 /// returns that entry's name. If the command is killed midway, [`remove_abandoned`] completes the
 /// move.
-pub fn move_all(client: &Client, from: InodeId, into: InodeId) -> Result<(), (String, Status)> {
+pub(crate) fn move_all(
+    client: &Client,
+    from: InodeId,
+    into: InodeId,
+) -> Result<(), (String, Status)> {
     let failed = |status| ("the restored entries".to_string(), status);
     let mut entries = list(client, from).map_err(failed)?;
     if entries.len() > 1 {
@@ -215,7 +219,7 @@ fn is_abandoned(client: &Client, directory: &Attributes) -> Result<bool, Status>
 
 /// Removes abandoned staging directories whose names start with `prefix`, first completing any
 /// interrupted [`move_all`]. Returns whether an interrupted move was completed.
-pub fn remove_abandoned(client: &Client, prefix: &[u8]) -> Result<bool, Status> {
+pub(crate) fn remove_abandoned(client: &Client, prefix: &[u8]) -> Result<bool, Status> {
     let mut has_moved = false;
     for DirectoryEntry { name, attributes, .. } in list(client, ROOT)? {
         if !name.as_bytes().starts_with(prefix) || !is_abandoned(client, &attributes)? {

@@ -16,17 +16,23 @@ use dfs_proto::wire::namespace::{Fork, NewKind, Op, OpReply, RenameMode, SetAttr
 use crate::pipelined::{CtrlC, pipelined};
 
 /// Creates an entry with exactly this mode, ignoring the umask.
-pub fn create(parent: InodeId, name: Name, kind: NewKind, mode: u16, owner: (u32, u32)) -> Call {
+pub(crate) fn create(
+    parent: InodeId,
+    name: Name,
+    kind: NewKind,
+    mode: u16,
+    owner: (u32, u32),
+) -> Call {
     Call::Op(Op::create((parent, name), kind, (mode, 0), owner))
 }
 
 /// Forks a directory, whoever owns its files.
-pub fn fork(source: InodeId, parent: InodeId, name: Name) -> Call {
+pub(crate) fn fork(source: InodeId, parent: InodeId, name: Name) -> Call {
     Call::Op(Op::Fork(Fork::new(source, (parent, name), None)))
 }
 
 /// The inode in the reply to [`create`] or [`fork`].
-pub fn created(reply: Result<Reply, Status>) -> Result<InodeId, Status> {
+pub(crate) fn created(reply: Result<Reply, Status>) -> Result<InodeId, Status> {
     match reply? {
         Reply::Op(OpReply::Entry { attributes, .. }) => Ok(attributes.ino),
         _ => Err(Status::Malformed),
@@ -34,7 +40,7 @@ pub fn created(reply: Result<Reply, Status>) -> Result<InodeId, Status> {
 }
 
 /// Takes a snapshot of `source` that appears in the `.snap` of `directory`.
-pub fn snapshot_into(
+pub(crate) fn snapshot_into(
     client: &Client,
     source: InodeId,
     directory: InodeId,
@@ -45,7 +51,7 @@ pub fn snapshot_into(
 }
 
 /// Sets mode, owner and mtime. Pass `size` to extend a file that ends with a hole.
-pub fn set_attributes(
+pub(crate) fn set_attributes(
     ino: InodeId,
     mode: u16,
     uid: u32,
@@ -64,12 +70,12 @@ pub fn set_attributes(
     Call::Op(Op::SetAttributes { ino, set, required_owner: None })
 }
 
-pub fn remove_xattr(ino: InodeId, name: XattrName) -> Call {
+pub(crate) fn remove_xattr(ino: InodeId, name: XattrName) -> Call {
     Call::Op(Op::RemoveXattr { ino, name, required_owner: None })
 }
 
 /// Removes the ACLs that a new directory inherited, so that its children do not inherit them.
-pub fn remove_acls(client: &Client, ino: InodeId) -> Result<(), Status> {
+pub(crate) fn remove_acls(client: &Client, ino: InodeId) -> Result<(), Status> {
     for name in [DEFAULT_ACL, ACCESS_ACL] {
         match client.call(remove_xattr(ino, XattrName::new(name)?)) {
             Err(Status::NoData) => {}
@@ -79,18 +85,22 @@ pub fn remove_acls(client: &Client, ino: InodeId) -> Result<(), Status> {
     Ok(())
 }
 
-pub fn set_xattr(ino: InodeId, name: XattrName, value: Bytes) -> Call {
+pub(crate) fn set_xattr(ino: InodeId, name: XattrName, value: Bytes) -> Call {
     let condition = XattrCondition::default();
     Call::Op(Op::SetXattr { ino, name, value, condition, kill_setgid: false, required_owner: None })
 }
 
 /// Returns the replica count that new files in this directory get.
-pub fn replicas_of(client: &Client, ino: InodeId) -> Result<Replicas, Status> {
+pub(crate) fn replicas_of(client: &Client, ino: InodeId) -> Result<Replicas, Status> {
     Ok(attributes(client, ino)?.replicas)
 }
 
 /// Sets the replica count of a directory, unless it already matches.
-pub fn set_replicas(client: &Client, ino: InodeId, replicas: Replicas) -> Result<(), Status> {
+pub(crate) fn set_replicas(
+    client: &Client,
+    ino: InodeId,
+    replicas: Replicas,
+) -> Result<(), Status> {
     if replicas_of(client, ino)? == replicas {
         return Ok(());
     }
@@ -102,7 +112,7 @@ pub fn set_replicas(client: &Client, ino: InodeId, replicas: Replicas) -> Result
     client.call(call).map(drop)
 }
 
-pub fn rename(
+pub(crate) fn rename(
     from_parent: InodeId,
     from_name: Name,
     to_parent: InodeId,
@@ -113,7 +123,7 @@ pub fn rename(
 }
 
 /// Like [`remove_all`], but also removes snapshots, and needs no space to remove forks.
-pub fn remove_tree(
+pub(crate) fn remove_tree(
     client: &Client,
     parent: InodeId,
     name: Name,
@@ -124,7 +134,7 @@ pub fn remove_tree(
 }
 
 /// Removes a directory recursively. Ignores Ctrl-C, so that it can be used for cleanup.
-pub fn remove_all(
+pub(crate) fn remove_all(
     client: &Client,
     parent: InodeId,
     name: Name,
@@ -136,7 +146,7 @@ pub fn remove_all(
 /// Removes a directory recursively, but keeps the entries that match `is_protected` and the
 /// directories that lead to them. `is_protected` receives each entry's path, prefixed with `path`,
 /// and whether the entry is a directory.
-pub fn remove_all_except(
+pub(crate) fn remove_all_except(
     client: &Client,
     parent: InodeId,
     name: Name,
@@ -149,7 +159,7 @@ pub fn remove_all_except(
 }
 
 /// Whether any descendant of the directory matches `is_protected`; see [`remove_all_except`].
-pub fn contains_protected(
+pub(crate) fn contains_protected(
     client: &Client,
     ino: InodeId,
     path: &Path,
@@ -165,7 +175,7 @@ pub fn contains_protected(
 }
 
 /// Whether the directory or a descendant has snapshots, which make [`remove_all`] fail.
-pub fn contains_snapshots(client: &Client, ino: InodeId) -> Result<bool, Status> {
+pub(crate) fn contains_snapshots(client: &Client, ino: InodeId) -> Result<bool, Status> {
     let has_snapshots = |directory| match snapshot_directory(client, directory)? {
         Some(snapdir) => ReadDir::new(client, snapdir).next().transpose().map(|it| it.is_some()),
         None => Ok(false),
@@ -180,7 +190,7 @@ pub fn contains_snapshots(client: &Client, ino: InodeId) -> Result<bool, Status>
 }
 
 /// Runs the removals. Ignores missing entries.
-pub fn remove(client: &Client, ops: impl IntoIterator<Item = Op>) -> Result<(), Status> {
+pub(crate) fn remove(client: &Client, ops: impl IntoIterator<Item = Op>) -> Result<(), Status> {
     let calls = ops.into_iter().map(|op| ((), 0, Call::Op(op)));
     pipelined(client, CtrlC::Ignored, calls).try_for_each(|((), removed)| match removed {
         Ok(_) | Err(Status::NotFound | Status::Stale) => Ok(()),

@@ -30,7 +30,7 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub fn new(net: Net) -> Self {
+    pub(crate) fn new(net: Net) -> Self {
         EventLoop {
             waker: net.waker(),
             net: Mutex::new(Some(net)),
@@ -40,13 +40,13 @@ impl EventLoop {
     }
 
     /// Queues an action. [`EventLoop::flush`] must follow.
-    pub fn push(&self, action: LinkAction) {
+    pub(crate) fn push(&self, action: LinkAction) {
         lock(&self.outbox).push_back(action);
     }
 
     /// Ensures that the queued actions are executed. If the owner is asleep, the calling thread
     /// writes a few small frames itself. A busy owner batches them with others.
-    pub fn flush(&self) {
+    pub(crate) fn flush(&self) {
         if self.is_asleep() && !self.write_directly() {
             self.wake_if_asleep();
         }
@@ -76,16 +76,16 @@ impl EventLoop {
 
     /// Called by the owner before its final check for queued work. From here until the wait in
     /// [`EventLoop::poll`] ends, a thread that adds work wakes the owner.
-    pub fn prepare_to_sleep(&self) {
+    pub(crate) fn prepare_to_sleep(&self) {
         self.asleep.store(true, Ordering::SeqCst);
     }
 
-    pub fn is_asleep(&self) -> bool {
+    pub(crate) fn is_asleep(&self) -> bool {
         self.asleep.load(Ordering::SeqCst)
     }
 
     /// Wakes the owner, skipping the system call if it is awake. Returns whether it was asleep.
-    pub fn wake_if_asleep(&self) -> bool {
+    pub(crate) fn wake_if_asleep(&self) -> bool {
         let was_asleep = self.asleep.swap(false, Ordering::SeqCst);
         if was_asleep {
             self.wake();
@@ -94,14 +94,18 @@ impl EventLoop {
     }
 
     /// Ends the owner's current or next wait.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         if let Err(error) = self.waker.wake() {
             tracing::error!(%error, "cannot wake a network thread");
         }
     }
 
     /// Executes the queued actions and waits for events. For the owner only.
-    pub fn poll(&self, timeout: Option<Duration>, events: &mut Vec<LinkEvent>) -> io::Result<()> {
+    pub(crate) fn poll(
+        &self,
+        timeout: Option<Duration>,
+        events: &mut Vec<LinkEvent>,
+    ) -> io::Result<()> {
         let mut wait = self.with_net(|net| {
             self.actions().for_each(|action| net.act(action));
             net.begin_poll(timeout)
@@ -113,7 +117,7 @@ impl EventLoop {
     }
 
     /// Sends the remaining frames. For the owner only.
-    pub fn finish(&self) -> io::Result<()> {
+    pub(crate) fn finish(&self) -> io::Result<()> {
         self.with_net(|net| {
             self.actions().for_each(|action| net.act(action));
             net.finish(FINISH_TIMEOUT)
@@ -121,7 +125,7 @@ impl EventLoop {
     }
 
     /// Closes all sockets. Called by the owner when it exits.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         lock(&self.net).take();
     }
 

@@ -64,7 +64,7 @@ struct Handoffs {
 const _: () = assert!(THREADS_MAX < u64::BITS as usize);
 
 impl<M: Machine + 'static> Shared<M> {
-    pub fn new(
+    pub(crate) fn new(
         machine: M,
         receiver: Receiver<M::Input>,
         loops: Vec<EventLoop>,
@@ -91,7 +91,7 @@ impl<M: Machine + 'static> Shared<M> {
 
     /// Handles the input on this thread. Gives the input back if the state machine is busy or
     /// earlier inputs are queued.
-    pub fn try_input(&self, input: M::Input) -> Result<(), M::Input> {
+    pub(crate) fn try_input(&self, input: M::Input) -> Result<(), M::Input> {
         // This also fails if the mutex is poisoned, in which case the network thread drops the
         // machine.
         let Ok(guard) = self.state.try_lock() else { return Err(input) };
@@ -108,7 +108,7 @@ impl<M: Machine + 'static> Shared<M> {
     }
 
     /// The main loop of the network thread.
-    pub fn run_network_thread(&self) -> io::Result<()> {
+    pub(crate) fn run_network_thread(&self) -> io::Result<()> {
         let own = &self.loops[NETWORK_THREAD];
         let mut events = Vec::new();
         while let Some(Some(at)) = self.run(|state| self.iterate(state, &mut events))? {
@@ -143,7 +143,7 @@ impl<M: Machine + 'static> Shared<M> {
     }
 
     /// The main loop of the worker with this event loop.
-    pub fn run_worker(&self, index: usize) -> io::Result<()> {
+    pub(crate) fn run_worker(&self, index: usize) -> io::Result<()> {
         let own = &self.loops[index];
         let mut events = Vec::new();
         while !self.is_stopping() {
@@ -173,7 +173,7 @@ impl<M: Machine + 'static> Shared<M> {
     }
 
     /// Drops the state machine with its queued inputs and tasks, and makes all threads exit.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         let state = lock(&self.state).take();
         drop(state);
         lock(&self.tasks).clear();
@@ -181,13 +181,13 @@ impl<M: Machine + 'static> Shared<M> {
         self.discard_inputs();
     }
 
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         self.is_stopping.load(Ordering::SeqCst)
     }
 
     /// Drops the queued inputs, so that callers stop waiting for their replies. Dropping the
     /// receiver would not do that: a bounded channel keeps its messages while it has senders.
-    pub fn discard_inputs(&self) {
+    pub(crate) fn discard_inputs(&self) {
         self.receiver.try_iter().for_each(drop);
     }
 

@@ -15,7 +15,7 @@ pub(super) struct StandbyThread {
 }
 
 impl StandbyThread {
-    pub fn spawn(name: String) -> io::Result<Self> {
+    pub(crate) fn spawn(name: String) -> io::Result<Self> {
         let (sender, receiver) = bounded::<Work>(1);
         let thread = Builder::new().name(name).spawn(move || {
             if let Ok(work) = receiver.recv() {
@@ -25,7 +25,7 @@ impl StandbyThread {
         Ok(StandbyThread { sender, thread })
     }
 
-    pub fn run(self, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    pub(crate) fn run(self, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
         self.sender
             .send(Box::new(work))
             .expect("the thread cannot exit before it receives its work");
@@ -33,7 +33,7 @@ impl StandbyThread {
     }
 
     /// Ends the thread and waits for it, so that it stops counting toward the thread limit.
-    pub fn cancel(self) {
+    pub(crate) fn cancel(self) {
         _ = self.run(|| {}).join();
     }
 }

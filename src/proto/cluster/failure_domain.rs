@@ -10,13 +10,13 @@ use super::map::Member;
 
 /// A node's `--zone`, or by default its host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FailureDomain {
+pub(crate) enum FailureDomain {
     Zone(String),
     Host(String),
 }
 
 impl FailureDomain {
-    pub fn of(member: &Member) -> FailureDomain {
+    pub(crate) fn of(member: &Member) -> FailureDomain {
         match member.given_zone() {
             "" => FailureDomain::Host(member.host()),
             zone => FailureDomain::Zone(zone.into()),

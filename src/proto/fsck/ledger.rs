@@ -17,7 +17,7 @@ use crate::wire::fsck::{InodeCounts, Sums, TablesSlice};
 
 /// The running counts of one scan.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     inodes: BTreeMap<InodeId, InodeCounts>,
     chunks: BTreeMap<ChunkHash, i64>,
     /// Restricts counting to the records that the previous scan left undecided. `None` counts
@@ -32,14 +32,14 @@ pub struct Ledger {
 
 /// Inodes and chunks that the next scan must recount.
 #[derive(Debug, Default)]
-pub struct Undecided {
+pub(crate) struct Undecided {
     inodes: BTreeSet<InodeId>,
     chunks: BTreeSet<ChunkHash>,
 }
 
 /// The result of a scan.
 #[derive(Debug, Default)]
-pub struct ScanResult {
+pub(crate) struct ScanResult {
     /// Inodes whose counts are wrong, with the differences.
     pub inodes: Vec<InodeCounts>,
     pub chunks: Vec<(ChunkHash, i64)>,
@@ -52,22 +52,22 @@ pub struct ScanResult {
 }
 
 impl Undecided {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.inodes.is_empty() && self.chunks.is_empty()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.inodes.len() + self.chunks.len()
     }
 }
 
 impl Ledger {
     /// Starts a scan that counts the records in `only`, or all records.
-    pub fn new(only: Option<Undecided>) -> Self {
+    pub(crate) fn new(only: Option<Undecided>) -> Self {
         Ledger { only, ..Ledger::default() }
     }
 
-    pub fn add(&mut self, slice: &TablesSlice) {
+    pub(crate) fn add(&mut self, slice: &TablesSlice) {
         let first = self.applied.map_or(slice.applied, |(first, _)| first);
         self.applied = Some((first, slice.applied));
         self.expected_sums = slice.expected_sums;
@@ -103,7 +103,7 @@ impl Ledger {
     }
 
     /// The inodes whose counts are not zero. [`Ledger::evaluate`] needs their current stamps.
-    pub fn unbalanced_inodes(&self) -> Vec<InodeId> {
+    pub(crate) fn unbalanced_inodes(&self) -> Vec<InodeId> {
         let is_unbalanced = |sum: &&InodeCounts| {
             has_wrong_own_counts(sum) || (sum.quota_names, sum.quota_blocks) != (0, 0)
         };
@@ -112,19 +112,19 @@ impl Ledger {
 
     /// The chunks whose counts are not zero. [`Ledger::evaluate`] needs to know which of them have
     /// not changed.
-    pub fn unbalanced_chunks(&self) -> Vec<ChunkHash> {
+    pub(crate) fn unbalanced_chunks(&self) -> Vec<ChunkHash> {
         self.chunks.keys().copied().collect()
     }
 
     /// The log index at which the scan began.
-    pub fn start_index(&self) -> u64 {
+    pub(crate) fn start_index(&self) -> u64 {
         self.applied.map_or(0, |(first, _)| first)
     }
 
     /// Separates real errors from concurrent changes. `stamps` holds the current stamps of
     /// [`Ledger::unbalanced_inodes`], and `untouched` is the subset of
     /// [`Ledger::unbalanced_chunks`] whose references did not change during the scan.
-    pub fn evaluate(
+    pub(crate) fn evaluate(
         self,
         stamps: &BTreeMap<InodeId, Option<u64>>,
         untouched: &BTreeSet<ChunkHash>,

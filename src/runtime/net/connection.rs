@@ -35,7 +35,7 @@ const IDLE_AFTER: Duration = limits::SESSION_RENEW_INTERVAL.saturating_mul(2);
 
 /// The state of a connection.
 #[derive(Debug)]
-pub enum Phase {
+pub(crate) enum Phase {
     /// Connecting. `others` are the host's untried addresses, and `pending` are earlier attempts
     /// that may still succeed.
     Connecting { hello: Hello, others: VecDeque<Target>, pending: Vec<Stream> },
@@ -59,7 +59,7 @@ pub enum Phase {
 
 /// The reason for closing a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// As in [`LinkEvent::Down`].
     Down { reason: Status, wrong_node: Option<NodeId> },
     /// The dialer is rejected. The send queue is still flushed, because it contains the reason.
@@ -98,7 +98,7 @@ impl fmt::Display for Rejection {
 }
 
 /// The parts of `Net` that a connection needs to process incoming data.
-pub struct ReadContext<'a> {
+pub(crate) struct ReadContext<'a> {
     pub now: Time,
     /// The shared receive buffer for small frames. The connection yields once it has read this
     /// much.
@@ -114,7 +114,7 @@ pub struct ReadContext<'a> {
 
 /// A connection and its state.
 #[derive(Debug)]
-pub struct Connection {
+pub(crate) struct Connection {
     pub link: LinkId,
     /// The peer's address, for the log.
     pub peer: String,
@@ -171,7 +171,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub fn new(link: LinkId, peer: String, stream: Stream, phase: Phase, now: Time) -> Self {
+    pub(crate) fn new(link: LinkId, peer: String, stream: Stream, phase: Phase, now: Time) -> Self {
         let lane = match &phase {
             Phase::Connecting { hello, .. } => hello.lane,
             _ => Lane::Control,
@@ -211,7 +211,7 @@ impl Connection {
     }
 
     /// Whether [`Liveness`] applies. Only the dialer can replace a connection.
-    pub fn is_watched(&self) -> bool {
+    pub(crate) fn is_watched(&self) -> bool {
         self.is_up() && !self.link.is_incoming() && matches!(self.stream, Stream::Tcp(_))
     }
 
@@ -222,7 +222,7 @@ impl Connection {
     }
 
     /// Whether the state machine knows about this link and must be told when it goes down.
-    pub fn is_known_to_state_machine(&self) -> bool {
+    pub(crate) fn is_known_to_state_machine(&self) -> bool {
         !matches!(
             self.phase,
             Phase::AwaitingHello
@@ -234,7 +234,7 @@ impl Connection {
 
     /// Send queue size above which reading from the peer pauses. `congested` is true if the
     /// clients' combined send queues exceed their limit.
-    pub fn queue_bytes_max(&self, congested: bool) -> usize {
+    pub(crate) fn queue_bytes_max(&self, congested: bool) -> usize {
         match self.lane {
             _ if !self.is_client => limits::SEND_QUEUE_BYTES_MAX,
             Lane::Bulk if !congested => limits::CLIENT_CHUNKS_BYTES_MAX,
@@ -243,13 +243,13 @@ impl Connection {
     }
 
     /// Updates `reply_bytes`, and the sum over all clients.
-    pub fn update_reply_bytes(&mut self, sum: &mut usize) {
+    pub(crate) fn update_reply_bytes(&mut self, sum: &mut usize) {
         let reply_bytes = if self.is_client { self.sender.queued_bytes() } else { 0 };
         *sum = *sum - std::mem::replace(&mut self.reply_bytes, reply_bytes) + reply_bytes;
     }
 
     /// Updates `partial_bytes`, and the sum over all clients.
-    pub fn update_partial_bytes(&mut self, sum: &mut usize) {
+    pub(crate) fn update_partial_bytes(&mut self, sum: &mut usize) {
         let partial_bytes = if self.is_client { self.receiver.partial_bytes() } else { 0 };
         *sum = *sum - std::mem::replace(&mut self.partial_bytes, partial_bytes) + partial_bytes;
     }
@@ -257,7 +257,7 @@ impl Connection {
     /// Maximum bytes read into the scratch buffer per event loop iteration, given that `waiting`
     /// other connections are ready. This limits small frames such as requests, but not chunk data.
     /// An unauthenticated peer is treated as a client.
-    pub fn scratch_bytes_max(&self, waiting: usize) -> usize {
+    pub(crate) fn scratch_bytes_max(&self, waiting: usize) -> usize {
         if self.is_up() && !self.is_client {
             return usize::MAX;
         }
@@ -266,7 +266,7 @@ impl Connection {
     }
 
     /// Maximum bytes read per event loop iteration.
-    pub fn read_bytes_max(&self) -> usize {
+    pub(crate) fn read_bytes_max(&self) -> usize {
         if self.is_client && self.lane == Lane::Control {
             limits::CLIENT_TURN_BYTES_MAX
         } else {
@@ -275,13 +275,13 @@ impl Connection {
     }
 
     /// Whether the handshake is complete.
-    pub fn is_up(&self) -> bool {
+    pub(crate) fn is_up(&self) -> bool {
         matches!(self.phase, Phase::Up { .. })
     }
 
     /// Whether the peer has been silent for `IDLE_AFTER` and no data is pending in either
     /// direction.
-    pub fn is_idle(&self, now: Time) -> bool {
+    pub(crate) fn is_idle(&self, now: Time) -> bool {
         self.is_up()
             && !self.readable
             && !self.receiver.is_amid_frame()
@@ -290,14 +290,14 @@ impl Connection {
     }
 
     /// Whether the connection's key has been removed from `secret`.
-    pub fn has_revoked_key(&self, secret: &Secret) -> bool {
+    pub(crate) fn has_revoked_key(&self, secret: &Secret) -> bool {
         let is_accepted = |key: &Key| secret.accepted().iter().any(|allowed| allowed == key);
         self.key.as_ref().is_some_and(|key| !is_accepted(key))
     }
 
     /// Whether any connection attempt has succeeded, in which case it becomes `stream`. Returns an
     /// error if the latest attempt failed.
-    pub fn is_connected(&mut self) -> io::Result<bool> {
+    pub(crate) fn is_connected(&mut self) -> io::Result<bool> {
         if let Phase::Connecting { pending, .. } = &mut self.phase {
             // Drop failed attempts now, because the kernel reports each error only once.
             pending.retain(|stream| stream.is_connected().is_ok());
@@ -310,7 +310,7 @@ impl Connection {
     }
 
     /// Sends our Hello once the socket is connected.
-    pub fn on_connected(&mut self, secret: Option<&Secret>, now: Time) -> Result<(), Fault> {
+    pub(crate) fn on_connected(&mut self, secret: Option<&Secret>, now: Time) -> Result<(), Fault> {
         let Phase::Connecting { hello, .. } = &self.phase else { return Ok(()) };
         let hello = *hello;
         let handshake = match secret {
@@ -337,7 +337,12 @@ impl Connection {
 
     /// Queues a frame. Fails with `NotSupported` if the peer's protocol level is too low; nothing
     /// is queued then, and the connection stays usable.
-    pub fn send(&mut self, frame: Frame, counters: &mut Counters, now: Time) -> Result<(), Status> {
+    pub(crate) fn send(
+        &mut self,
+        frame: Frame,
+        counters: &mut Counters,
+        now: Time,
+    ) -> Result<(), Status> {
         // The state machine must not send before it has seen the `Up` event.
         let Phase::Up { outgoing, .. } = &self.phase else { return Err(Status::Internal) };
         if self.sender.queued_bytes() == 0 {
@@ -354,7 +359,7 @@ impl Connection {
     }
 
     /// Starts a graceful close: queued frames are still sent, and incoming data is ignored.
-    pub fn close(&mut self, now: Time) {
+    pub(crate) fn close(&mut self, now: Time) {
         self.phase = Phase::Closing { finished_writing: false };
         self.since = now;
     }
@@ -373,7 +378,7 @@ impl Connection {
 
     /// Writes until the queue is empty, the socket would block, or `limit` is reached. Returns the
     /// number of bytes written.
-    pub fn write_queued(&mut self, limit: usize, now: Time) -> Result<usize, Fault> {
+    pub(crate) fn write_queued(&mut self, limit: usize, now: Time) -> Result<usize, Fault> {
         let mut total = 0;
         while self.writable && total < limit && self.sender.queued_bytes() > 0 {
             match self.sender.write(&self.stream, limit - total) {
@@ -398,7 +403,7 @@ impl Connection {
 
     /// Reads and processes frames until the socket is drained, `limit` is reached, or the scratch
     /// buffer is used up. Returns the number of bytes read.
-    pub fn read_frames(
+    pub(crate) fn read_frames(
         &mut self,
         limit: usize,
         context: &mut ReadContext<'_>,
@@ -734,7 +739,7 @@ impl Connection {
 
     /// Returns the time by which the connection must make progress, or an error if that time has
     /// passed.
-    pub fn check_deadlines(&mut self, now: Time, congested: bool) -> Result<Time, Status> {
+    pub(crate) fn check_deadlines(&mut self, now: Time, congested: bool) -> Result<Time, Status> {
         // Delays that this side causes do not count against the peer.
         if self.throttled {
             self.write_progress = now;
@@ -768,12 +773,12 @@ impl Connection {
 
 /// Timeout for one of a host's addresses. It is short while `others` remain, so that an
 /// unresponsive address does not use up the whole dial timeout.
-pub fn connect_timeout(others: &VecDeque<Target>) -> Duration {
+pub(crate) fn connect_timeout(others: &VecDeque<Target>) -> Duration {
     if others.is_empty() { limits::HANDSHAKE_TIMEOUT } else { limits::NEXT_ADDRESS_AFTER }
 }
 
 /// How long a send queue may go without progress.
-pub fn stall_timeout(congested: bool) -> Duration {
+pub(crate) fn stall_timeout(congested: bool) -> Duration {
     if congested { limits::CONGESTED_STALL_TIMEOUT } else { limits::SEND_STALL_TIMEOUT }
 }
 

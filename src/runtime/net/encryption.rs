@@ -30,7 +30,7 @@ use zeroize::Zeroizing;
 use crate::secret::{Encryption, Key, Secret};
 
 /// Size of a record's authentication tag.
-pub const TAG_BYTES: usize = 16;
+pub(crate) const TAG_BYTES: usize = 16;
 /// Rekey interval. Records are at most 4 MiB, so one key encrypts at most 2^34 cipher blocks, well
 /// within the safe limit.
 const RECORDS_PER_KEY: u64 = 1 << 16;
@@ -39,20 +39,20 @@ const PATTERN: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 
 /// The keys of a link, one for each direction.
 #[derive(Debug)]
-pub struct LinkKeys {
+pub(crate) struct LinkKeys {
     pub send: RecordKeys,
     pub receive: RecordKeys,
 }
 
 /// A Noise handshake between its first and second message.
-pub struct Handshake {
+pub(crate) struct Handshake {
     state: Box<HandshakeState>,
     encryption: Encryption,
 }
 
 impl Handshake {
     /// Begins a handshake. Returns the first message, which carries the payload.
-    pub fn begin(key: &Key, payload: &[u8]) -> Result<(Handshake, Vec<u8>), Status> {
+    pub(crate) fn begin(key: &Key, payload: &[u8]) -> Result<(Handshake, Vec<u8>), Status> {
         let mut handshake = Handshake::new(key, true)?;
         let message = handshake.write(payload)?;
         Ok((handshake, message))
@@ -62,7 +62,7 @@ impl Handshake {
     ///
     /// The message could be a replay. The dialer is authenticated only once its first record has
     /// been decrypted.
-    pub fn accept<'a>(
+    pub(crate) fn accept<'a>(
         secret: &'a Secret,
         message: &[u8],
     ) -> Result<(Handshake, &'a Key, Vec<u8>), Status> {
@@ -76,13 +76,13 @@ impl Handshake {
     }
 
     /// Reads the second message.
-    pub fn finish(mut self, message: &[u8]) -> Result<(Vec<u8>, LinkKeys), Status> {
+    pub(crate) fn finish(mut self, message: &[u8]) -> Result<(Vec<u8>, LinkKeys), Status> {
         let payload = self.read(message)?;
         Ok((payload, self.into_keys()))
     }
 
     /// Writes the second message.
-    pub fn answer(mut self, payload: &[u8]) -> Result<(Vec<u8>, LinkKeys), Status> {
+    pub(crate) fn answer(mut self, payload: &[u8]) -> Result<(Vec<u8>, LinkKeys), Status> {
         let message = self.write(payload)?;
         Ok((message, self.into_keys()))
     }
@@ -211,7 +211,7 @@ impl fmt::Debug for RecordKey {
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
     use dfs_proto::wire::access::Access;
 
@@ -220,7 +220,7 @@ pub mod tests {
     }
 
     /// The keys of both ends of a link, the dialer's first.
-    pub fn link_keys(encryption: Encryption) -> (LinkKeys, LinkKeys) {
+    pub(crate) fn link_keys(encryption: Encryption) -> (LinkKeys, LinkKeys) {
         let secret = Secret::new(Key::generate(encryption).unwrap());
         let (dialer, first) = Handshake::begin(secret.own(), b"").unwrap();
         let (acceptor, ..) = Handshake::accept(&secret, &first).unwrap();

@@ -25,13 +25,13 @@ pub(super) fn has_moved_session(body: &Body) -> bool {
 pub(super) struct Parked(VecDeque<(String, Stream)>);
 
 impl Parked {
-    pub fn add(&mut self, peer: String, stream: Stream) {
+    pub(crate) fn add(&mut self, peer: String, stream: Stream) {
         self.0.truncate(PARKED_MAX - 1);
         self.0.push_front((peer, stream));
     }
 
     /// Closes the connections to a node that has responded on a newer one.
-    pub fn release(&mut self, peer: &str) {
+    pub(crate) fn release(&mut self, peer: &str) {
         self.0.retain(|(other, _)| other != peer);
     }
 }

@@ -10,7 +10,7 @@ const QUANTUM_BYTES: u64 = 64 << 10;
 
 /// Limits the traffic of both directions together.
 #[derive(Clone, Debug)]
-pub struct TokenBucket {
+pub(crate) struct TokenBucket {
     /// Bytes per second, at least 1.
     rate: u64,
     /// Bucket size: 20 ms worth of traffic, and at least one quantum.
@@ -23,14 +23,14 @@ pub struct TokenBucket {
 
 impl TokenBucket {
     /// Creates a full bucket.
-    pub fn new(bytes_per_second: u64, now: Time) -> Self {
+    pub(crate) fn new(bytes_per_second: u64, now: Time) -> Self {
         let rate = bytes_per_second.max(1);
         let burst = (rate / 50).max(QUANTUM_BYTES);
         TokenBucket { rate, burst, tokens: burst, refilled: now }
     }
 
     /// Refills the bucket and returns the available bytes, or 0 if that is less than a quantum.
-    pub fn allowance(&mut self, now: Time) -> usize {
+    pub(crate) fn allowance(&mut self, now: Time) -> usize {
         let nanos = now.since(self.refilled).as_nanos();
         let added = nanos * u128::from(self.rate) / 1_000_000_000;
         if added >= u128::from(self.burst - self.tokens) {
@@ -47,12 +47,12 @@ impl TokenBucket {
     }
 
     /// Consumes tokens for transferred bytes.
-    pub fn take(&mut self, bytes: usize) {
+    pub(crate) fn take(&mut self, bytes: usize) {
         self.tokens = self.tokens.saturating_sub(bytes as u64);
     }
 
     /// The time at which [`Self::allowance`] will return more than 0.
-    pub fn ready_at(&self) -> Time {
+    pub(crate) fn ready_at(&self) -> Time {
         let missing = QUANTUM_BYTES.saturating_sub(self.tokens);
         let nanos = (u128::from(missing) * 1_000_000_000).div_ceil(u128::from(self.rate));
         self.refilled + Duration::from_nanos(nanos.min(u128::from(u64::MAX)) as u64)

@@ -23,7 +23,7 @@ const REMEMBERED_MAX: usize = 16;
 
 /// Rate limiting and deduplication state.
 #[derive(Debug, Default)]
-pub struct RefusalLog {
+pub(crate) struct RefusalLog {
     window_start: Time,
     /// Lines that were written in this window.
     lines: u32,
@@ -35,12 +35,12 @@ pub struct RefusalLog {
 
 impl RefusalLog {
     /// Logs that a connection was closed, and why.
-    pub fn log(&mut self, now: Time, peer: &str, reason: Status) {
+    pub(crate) fn log(&mut self, now: Time, peer: &str, reason: Status) {
         self.log_with(now, peer, reason, &reason);
     }
 
     /// Like [`Self::log`], with a better explanation than that of the status.
-    pub fn log_with(&mut self, now: Time, peer: &str, reason: Status, detail: &dyn Display) {
+    pub(crate) fn log_with(&mut self, now: Time, peer: &str, reason: Status, detail: &dyn Display) {
         if self.is_repeated(now, peer, reason) {
             self.suppressed += 1;
             return;

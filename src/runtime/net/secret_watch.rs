@@ -11,7 +11,7 @@ use crate::secret::{CHECK_INTERVAL, Secret, SecretFile};
 
 /// One event loop's view of the secret.
 #[derive(Clone, Debug)]
-pub struct SecretWatch {
+pub(crate) struct SecretWatch {
     secret: Arc<Secret>,
     latest: Arc<Mutex<Latest>>,
     /// Dropping the last clone stops the thread.
@@ -27,7 +27,7 @@ struct Latest {
 
 impl SecretWatch {
     /// Starts the thread, which triggers `waker` after each reload.
-    pub fn start(mut file: SecretFile, waker: Arc<Waker>) -> Self {
+    pub(crate) fn start(mut file: SecretFile, waker: Arc<Waker>) -> Self {
         let (stop_sender, stop_receiver) = channel::<()>();
         let secret = file.secret().clone();
         let latest = Arc::new(Mutex::new(Latest { secret: secret.clone(), wakers: vec![waker] }));
@@ -49,18 +49,18 @@ impl SecretWatch {
     }
 
     /// Returns a view for another event loop.
-    pub fn subscribe(&self, waker: Arc<Waker>) -> Self {
+    pub(crate) fn subscribe(&self, waker: Arc<Waker>) -> Self {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner).wakers.push(waker);
         self.clone()
     }
 
-    pub fn secret(&self) -> &Arc<Secret> {
+    pub(crate) fn secret(&self) -> &Arc<Secret> {
         &self.secret
     }
 
     /// Switches to the most recently loaded keys. Returns whether there was a reload since the last
     /// call.
-    pub fn refresh(&mut self) -> bool {
+    pub(crate) fn refresh(&mut self) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = !Arc::ptr_eq(&self.secret, &latest.secret);
         if is_new {

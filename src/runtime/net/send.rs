@@ -51,7 +51,7 @@ impl Segment {
 
 /// The send queue for one peer.
 #[derive(Debug, Default)]
-pub struct Sender {
+pub(crate) struct Sender {
     segments: VecDeque<Segment>,
     /// Bytes of the first segment that have been written.
     written: usize,
@@ -62,22 +62,22 @@ pub struct Sender {
 }
 
 impl Sender {
-    pub fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.queued
     }
 
     /// Enables encryption for all further frames.
-    pub fn enable_encryption(&mut self, keys: RecordKeys) {
+    pub(crate) fn enable_encryption(&mut self, keys: RecordKeys) {
         self.keys = Some(keys);
     }
 
     /// Queues a Hello. `receiver` is the peer's node or session ID, or 0 if unknown.
-    pub fn push_hello(&mut self, hello: &Hello, receiver: u64) -> Result<(), Status> {
+    pub(crate) fn push_hello(&mut self, hello: &Hello, receiver: u64) -> Result<(), Status> {
         self.append(0, false, |out| frame::append_hello(out, hello, receiver)).map(drop)
     }
 
     /// Queues a Noise handshake message.
-    pub fn push_handshake(&mut self, message: &[u8]) {
+    pub(crate) fn push_handshake(&mut self, message: &[u8]) {
         let out = last_buffer(&mut self.segments);
         let before = out.len();
         frame::append_handshake(out, message);
@@ -85,7 +85,7 @@ impl Sender {
     }
 
     /// Queues a frame that rejects the dialer.
-    pub fn push_refusal(&mut self, reason: Status) {
+    pub(crate) fn push_refusal(&mut self, reason: Status) {
         let out = last_buffer(&mut self.segments);
         let before = out.len();
         frame::append_refusal(out, reason);
@@ -108,7 +108,7 @@ impl Sender {
     }
 
     /// Queues a frame and returns its unencrypted length. On error, the queue is unchanged.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         endpoints: Endpoints,
         lane: Lane,
@@ -195,7 +195,7 @@ impl Sender {
 
     /// Performs one write of at most `limit` bytes. Returns the number written, or 0 if the queue
     /// is empty.
-    pub fn write(&mut self, stream: &Stream, limit: usize) -> io::Result<usize> {
+    pub(crate) fn write(&mut self, stream: &Stream, limit: usize) -> io::Result<usize> {
         if self.keys.is_some() {
             self.encrypt_ahead();
         }

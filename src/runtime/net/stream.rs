@@ -236,7 +236,7 @@ impl AsRawFd for Stream {
 
 /// A listening socket.
 #[derive(Debug)]
-pub enum Listener {
+pub(crate) enum Listener {
     Tcp(TcpListener),
     /// `identity` is the socket file's device and inode. The file is removed on drop only if they
     /// still match, since another listener may have replaced it.
@@ -250,13 +250,13 @@ pub enum Listener {
 impl Listener {
     /// Raises the backlog to `BACKLOG`. Use this only if connections are accepted as fast as they
     /// arrive.
-    pub fn raise_backlog(&self) -> io::Result<()> {
+    pub(crate) fn raise_backlog(&self) -> io::Result<()> {
         let Listener::Tcp(listener) = self else { return Ok(()) };
         Ok(socket::listen(listener, Backlog::new(BACKLOG).unwrap_or(Backlog::MAXCONN))?)
     }
 
     /// Starts listening and returns the bound address. Port 0 selects a free port.
-    pub fn bind(address: &Address) -> io::Result<(Listener, Address)> {
+    pub(crate) fn bind(address: &Address) -> io::Result<(Listener, Address)> {
         match address {
             Address::Unix(path) => {
                 let _lock = private_socket::prepare_directory(path)?;
@@ -287,7 +287,7 @@ impl Listener {
     }
 
     /// Accepts a connection, and returns it with a description of the peer for logging.
-    pub fn accept(&self) -> io::Result<(Stream, String)> {
+    pub(crate) fn accept(&self) -> io::Result<(Stream, String)> {
         let (stream, name) = match self {
             Listener::Tcp(listener) => {
                 let (stream, address) = listener.accept()?;
@@ -303,7 +303,7 @@ impl Listener {
     }
 
     /// Registers for edge-triggered readiness events, which will carry the token.
-    pub fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
+    pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         match self {
             Listener::Tcp(listener) => listener.register(registry, token, Interest::READABLE),
             Listener::Unix { listener, .. } => {

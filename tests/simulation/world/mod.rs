@@ -11,6 +11,7 @@ pub mod workers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
 
 use dfs_client::environment::{Environment, Placement};
 use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};

@@ -27,7 +27,7 @@ pub(crate) struct Acls(IdMap<InodeId, Acl>);
 
 impl Acls {
     /// Called when the request arrives. Any later invalidation keeps its reply out of the cache.
-    pub fn on_request(&mut self, ino: InodeId, is_leased: bool) {
+    pub(crate) fn on_request(&mut self, ino: InodeId, is_leased: bool) {
         self.0.entry(ino).or_insert(Acl::Leased);
         if !is_leased {
             self.on_lease_lost(ino);

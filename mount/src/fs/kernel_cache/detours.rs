@@ -73,7 +73,7 @@ pub(super) struct Detours {
 
 impl Detours {
     /// Returns whether to send the notification. If not, its parts have been queued instead.
-    pub fn admit(
+    pub(crate) fn admit(
         &mut self,
         now: Time,
         id: u64,
@@ -91,7 +91,7 @@ impl Detours {
     }
 
     /// Returns the invalidation whose last part this was.
-    pub fn on_notified(&mut self, id: u64) -> Option<u64> {
+    pub(crate) fn on_notified(&mut self, id: u64) -> Option<u64> {
         self.running.remove(&id);
         if self.running.is_empty() {
             self.next_check = None;
@@ -102,7 +102,7 @@ impl Detours {
     }
 
     /// Returns whether a read that has its data must be repeated.
-    pub fn take_skipped(&mut self, now: Time, read: Token) -> bool {
+    pub(crate) fn take_skipped(&mut self, now: Time, read: Token) -> bool {
         let is_skipped = self.skipped.remove(&read).is_some();
         if is_skipped {
             let backoff = self.repeated.entry(read).or_default();
@@ -112,17 +112,17 @@ impl Detours {
         is_skipped
     }
 
-    pub fn on_reply(&mut self, token: Token) {
+    pub(crate) fn on_reply(&mut self, token: Token) {
         self.skipped.remove(&token);
         self.repeated.remove(&token);
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.next_check.map_or(Time::NEVER, |countdown| countdown.next_check())
     }
 
     /// Finds out, before a check, which slow notifications have a sleeping thread.
-    pub fn observe(&mut self, now: Time, is_asleep: impl Fn(u64) -> bool) {
+    pub(crate) fn observe(&mut self, now: Time, is_asleep: impl Fn(u64) -> bool) {
         let is_check_due = self.next_check.is_some_and(|mut copy| copy.is_over(now));
         if !is_check_due {
             return;
@@ -134,7 +134,7 @@ impl Detours {
     }
 
     /// Divides blocked invalidations. Returns the extensions that count as complete.
-    pub fn on_deadline(
+    pub(crate) fn on_deadline(
         &mut self,
         now: Time,
         files: &Files,

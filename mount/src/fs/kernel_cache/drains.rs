@@ -64,7 +64,7 @@ pub(crate) enum DrainScope {
 }
 
 impl DrainScope {
-    pub fn drops_all_pages(self) -> bool {
+    pub(crate) fn drops_all_pages(self) -> bool {
         matches!(self, DrainScope::File | DrainScope::LockedFile)
     }
 
@@ -130,7 +130,7 @@ pub(super) struct Drains {
 }
 
 impl Drains {
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         id: u64,
         ino: InodeId,
@@ -164,12 +164,12 @@ impl Drains {
     /// Near the limit of a quota, the leader holds a write until all delegations there are
     /// returned, this mount's too. That write may have locked a page or the inode, or be a
     /// writeback, so the drain would wait for it.
-    pub fn watch(&mut self, now: Time, id: u64) {
+    pub(crate) fn watch(&mut self, now: Time, id: u64) {
         self.drains.entry(id).and_modify(|drain| drain.write_check = Some((now, None)));
     }
 
     /// Returns the watched drains that the same write has blocked since the last check.
-    pub fn take_deadlocked(&mut self, now: Time, requests: &InFlightRequests) -> Vec<u64> {
+    pub(crate) fn take_deadlocked(&mut self, now: Time, requests: &InFlightRequests) -> Vec<u64> {
         let check = |(id, drain): (&u64, &mut Drain)| {
             let (_, previous) = drain.write_check.take_if(|(at, _)| *at <= now)?;
             let write = requests.oldest_write(drain.ino);
@@ -180,23 +180,23 @@ impl Drains {
         self.drains.iter_mut().filter_map(check).collect()
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.drains.is_empty()
     }
 
-    pub fn is_visiting(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_visiting(&self, ino: InodeId) -> bool {
         self.drains.values().any(|drain| drain.ino == ino && drain.scope == DrainScope::Stores)
     }
 
     /// Completes the drain that waits for this successful visit, if any.
-    pub fn on_visited(&mut self, visit: u64) {
+    pub(crate) fn on_visited(&mut self, visit: u64) {
         let awaits =
             |drain: &Drain| matches!(drain.wait, Wait::Visit { sent, .. } if sent == visit);
         let id = self.drains.iter().find_map(|(id, drain)| awaits(drain).then_some(*id));
         self.finished.extend(id.and_then(|id| self.drains.remove_entry(&id)));
     }
 
-    pub fn on_request(&mut self, request: &InFlight) {
+    pub(crate) fn on_request(&mut self, request: &InFlight) {
         for drain in self.drains.values_mut().filter(|_| request.may_be_background()) {
             drain.background += 1;
             match request {
@@ -209,7 +209,7 @@ impl Drains {
 
     /// Called when a writeback of the file completes, which restarts the timeout. If the background
     /// queue was full, the drains of other files have come closer to its front too.
-    pub fn on_written_back(
+    pub(crate) fn on_written_back(
         &mut self,
         now: Time,
         ino: InodeId,
@@ -227,14 +227,14 @@ impl Drains {
         }
     }
 
-    pub fn restart_timeouts(&mut self, ino: InodeId, countdown: Countdown) {
+    pub(crate) fn restart_timeouts(&mut self, ino: InodeId, countdown: Countdown) {
         for drain in self.drains.values_mut().filter(|drain| drain.ino == ino) {
             drain.countdown = drain.countdown.and(Some(countdown));
         }
     }
 
     /// Advances the drains. `notified` is the notification that has just completed, if any.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         now: Time,
         notified: Option<u64>,
@@ -291,22 +291,22 @@ impl Drains {
     }
 
     /// Whether [`Drains::advance`] or [`Drains::poll_finished`] may have anything to do.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.drains.is_empty() || !self.finished.is_empty()
     }
 
-    pub fn poll_finished(&mut self) -> Option<(u64, Drain)> {
+    pub(crate) fn poll_finished(&mut self) -> Option<(u64, Drain)> {
         self.finished.pop_front()
     }
 
     /// Returns the drains that have just exceeded their timeout.
-    pub fn take_stalled(&mut self, now: Time) -> impl Iterator<Item = u64> {
+    pub(crate) fn take_stalled(&mut self, now: Time) -> impl Iterator<Item = u64> {
         self.drains.iter_mut().filter_map(move |(id, drain)| {
             drain.countdown.take_if(|countdown| countdown.is_over(now)).map(|_| *id)
         })
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         let deadline = |drain: &Drain| match drain.wait {
             Wait::Retry(at)
             | Wait::Visit { until: at, .. }

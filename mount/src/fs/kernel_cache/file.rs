@@ -75,78 +75,84 @@ pub(super) struct File {
 
 impl File {
     /// A file that is new to the kernel, which will take its size from these attributes.
-    pub fn new(attributes: &Attributes, clock: Token) -> Self {
+    pub(crate) fn new(attributes: &Attributes, clock: Token) -> Self {
         let Attributes { data_version: version, size, .. } = *attributes;
         let (kernel_size, has_set_size) = (size, true);
         File { version, size, kernel_size, has_set_size, observed: clock, ..File::default() }
     }
 
     /// A file of which the kernel may have any pages and any size.
-    pub fn inherited() -> Self {
+    pub(crate) fn inherited() -> Self {
         File { pages: Span::ALL, stale: Span::ALL, must_check_size: true, ..File::default() }
     }
 
-    pub fn size(&self) -> u64 {
+    pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    pub fn kernel_size(&self) -> u64 {
+    pub(crate) fn kernel_size(&self) -> u64 {
         self.kernel_size
     }
 
     /// The kernel's size, with what is known about the replies that it has ignored: it follows this
     /// mount's own changes.
-    pub fn known_kernel_size(&self, now: Time, is_refreshing: bool) -> Option<u64> {
+    pub(crate) fn known_kernel_size(&self, now: Time, is_refreshing: bool) -> Option<u64> {
         let is_current = self.is_leased(now) && !self.is_resized && !is_refreshing;
         self.has_set_size.then_some(self.kernel_size.max(if is_current { self.size } else { 0 }))
     }
 
-    pub fn stale(&self) -> Span {
+    pub(crate) fn stale(&self) -> Span {
         self.stale
     }
 
-    pub fn pages(&self) -> Span {
+    pub(crate) fn pages(&self) -> Span {
         self.pages
     }
 
     /// An upper bound on the number of cached pages.
-    pub fn page_count(&self) -> u64 {
+    pub(crate) fn page_count(&self) -> u64 {
         self.pages.length().min(self.fills.into())
     }
 
-    pub fn last_fill(&self) -> Token {
+    pub(crate) fn last_fill(&self) -> Token {
         self.filled
     }
 
-    pub fn is_leased(&self, now: Time) -> bool {
+    pub(crate) fn is_leased(&self, now: Time) -> bool {
         now < self.leased_until
     }
 
     /// Whether a lease has ended without a recall.
-    pub fn has_expired_lease(&self, now: Time) -> bool {
+    pub(crate) fn has_expired_lease(&self, now: Time) -> bool {
         self.leased_until != Time::default() && !self.is_leased(now)
     }
 
-    pub fn has_stale_pages(&self) -> bool {
+    pub(crate) fn has_stale_pages(&self) -> bool {
         !self.stale.is_empty()
     }
 
-    pub fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         self.has_stale_pages() || self.has_other_size()
     }
 
-    pub fn has_other_size(&self) -> bool {
+    pub(crate) fn has_other_size(&self) -> bool {
         self.is_resized || self.is_oversized || self.size > self.kernel_size
     }
 
     /// Whether the kernel's size may be too small. It is not if a refresh has raised it, and only
     /// the visit to lower it was refused.
-    pub fn must_extend(&self) -> bool {
+    pub(crate) fn must_extend(&self) -> bool {
         let is_unknown = self.is_oversized && !self.has_set_size;
         self.is_resized || is_unknown || self.size > self.kernel_size
     }
 
-    pub fn observe(&mut self, now: Time, clock: Token, attributes: &Attributes, source: Source) {
+    pub(crate) fn observe(
+        &mut self,
+        now: Time,
+        clock: Token,
+        attributes: &Attributes,
+        source: Source,
+    ) {
         let Attributes { data_version: version, size, .. } = *attributes;
         self.is_under_quota = attributes.quota().is_some();
         self.is_sparse = attributes.blocks < blocks_of(size);
@@ -186,39 +192,39 @@ impl File {
     }
 
     /// Extends an unbroken lease.
-    pub fn renew(&mut self, now: Time, lease: Option<Time>) {
+    pub(crate) fn renew(&mut self, now: Time, lease: Option<Time>) {
         if let Some(until) = lease.filter(|_| self.is_leased(now)) {
             self.leased_until = until;
         }
     }
 
     /// Called when the file may change without the mount's knowledge.
-    pub fn on_lease_lost(&mut self) {
+    pub(crate) fn on_lease_lost(&mut self) {
         self.leased_until = Time::default();
         self.mark_stale(Span::ALL);
     }
 
     /// Ends the lease but keeps the pages, which become stale if another version is observed.
     /// Returns whether they are known to have the current `version`.
-    pub fn end_lease_at(&mut self, version: u64) -> bool {
+    pub(crate) fn end_lease_at(&mut self, version: u64) -> bool {
         self.leased_until = Time::default();
         self.version == version && !self.is_due()
     }
 
-    pub fn mark_stale(&mut self, span: Span) {
+    pub(crate) fn mark_stale(&mut self, span: Span) {
         self.stale.add(span.intersection(self.pages));
     }
 
-    pub fn mark_resized(&mut self) {
+    pub(crate) fn mark_resized(&mut self) {
         self.is_resized = true;
     }
 
     /// Makes the next refresh raise the kernel's size, and then lower it.
-    pub fn doubt_size(&mut self) {
+    pub(crate) fn doubt_size(&mut self) {
         (self.is_resized, self.is_oversized) = (true, true);
     }
 
-    pub fn on_fill(&mut self, token: Token, span: Span) {
+    pub(crate) fn on_fill(&mut self, token: Token, span: Span) {
         let earlier = if self.pages.is_empty() { 0 } else { self.fills };
         self.fills = earlier.saturating_add(span.length().try_into().unwrap_or(u32::MAX));
         self.pages.add(span);
@@ -226,18 +232,18 @@ impl File {
     }
 
     /// Called for a request that `thread` can send only after it has applied its previous reply.
-    pub fn on_thread_seen(&mut self, thread: u32) {
+    pub(crate) fn on_thread_seen(&mut self, thread: u32) {
         // All threads outside the mount's PID namespace have ID 0.
         self.resizing_thread.take_if(|other| *other == thread && thread != 0);
     }
 
     /// Called when a reply with `size` is ready, which the kernel applies unless it is superseded.
-    pub fn on_size_found(&mut self, token: Token, size: u64) {
+    pub(crate) fn on_size_found(&mut self, token: Token, size: u64) {
         self.is_resized |= size != self.size && token > self.superseded;
     }
 
     /// Called when that reply is sent.
-    pub fn on_size_sent(&mut self, token: Token, size: u64) {
+    pub(crate) fn on_size_sent(&mut self, token: Token, size: u64) {
         if token > self.superseded {
             self.kernel_size = size;
         }
@@ -245,13 +251,13 @@ impl File {
 
     /// Returns the size for a reply that the kernel always applies. It can become outdated while
     /// the reply is held.
-    pub fn size_to_set(&mut self, thread: u32) -> u64 {
+    pub(crate) fn size_to_set(&mut self, thread: u32) -> u64 {
         self.resizing_thread = Some(thread);
         self.size
     }
 
     /// Called when `thread` is sent a reply whose size the kernel always applies.
-    pub fn on_size_set(&mut self, thread: u32, size: u64, truncates: bool) {
+    pub(crate) fn on_size_set(&mut self, thread: u32, size: u64, truncates: bool) {
         (self.kernel_size, self.has_set_size) = (size, true);
         // A truncation holds the inode lock, so all earlier replies have been applied.
         if truncates {
@@ -265,20 +271,20 @@ impl File {
     }
 
     /// Called when `thread` is sent a reply that raises the kernel's size to at least `end`.
-    pub fn on_size_raised(&mut self, thread: u32, end: u64) {
+    pub(crate) fn on_size_raised(&mut self, thread: u32, end: u64) {
         self.kernel_size = self.kernel_size.max(end);
         self.resizing_thread = Some(thread);
     }
 
     /// Like [`File::on_size_raised`]. Direct writes may share the inode lock, so this one does not
     /// prove that an earlier one has returned.
-    pub fn on_direct_write(&mut self, thread: u32, end: u64) {
+    pub(crate) fn on_direct_write(&mut self, thread: u32, end: u64) {
         let is_alone = self.resizing_thread.is_none_or(|other| other == thread);
         self.on_size_raised(if is_alone { thread } else { 0 }, end);
     }
 
     /// Records a short read, which the kernel takes as the end of the file.
-    pub fn on_short_read(&mut self, clock: Token, token: Token, end: u64) {
+    pub(crate) fn on_short_read(&mut self, clock: Token, token: Token, end: u64) {
         self.on_size_sent(token, end.min(self.kernel_size));
         if token > self.observed && end < self.size {
             self.infer_size(clock, end);
@@ -286,61 +292,61 @@ impl File {
     }
 
     /// Records a new size that a reply without attributes has revealed.
-    pub fn infer_size(&mut self, clock: Token, size: u64) {
+    pub(crate) fn infer_size(&mut self, clock: Token, size: u64) {
         self.on_foreign_size(size);
         self.mark_stale(Span::ALL);
         (self.version, self.size, self.observed) = (self.version + 1, size, clock);
     }
 
-    pub fn is_oversized(&self) -> bool {
+    pub(crate) fn is_oversized(&self) -> bool {
         self.is_oversized
     }
 
     /// Whether a visit should lower the kernel's size. An inherited file needs an extension first,
     /// or [`File::lower`] would take its unknown size for zero.
-    pub fn must_lower(&self) -> bool {
+    pub(crate) fn must_lower(&self) -> bool {
         self.is_oversized && (self.has_set_size || self.size == 0)
     }
 
     /// Returns the size for the reply to a visit. Growth is left to the next refresh, which drops
     /// the last page first.
-    pub fn lower(&mut self) -> u64 {
+    pub(crate) fn lower(&mut self) -> u64 {
         self.is_oversized = false;
         self.kernel_size = self.size.min(self.kernel_size);
         self.kernel_size
     }
 
     /// Records that the kernel has had at least this size.
-    pub fn on_size_reached(&mut self, size: u64) {
+    pub(crate) fn on_size_reached(&mut self, size: u64) {
         (self.kernel_size, self.has_set_size) = (self.kernel_size.max(size), true);
         self.is_oversized |= size > self.size;
     }
 
     /// Leaves it to the next reply or short read to lower the size, unless a later visit can.
-    pub fn on_visit_failed(&mut self) {
+    pub(crate) fn on_visit_failed(&mut self) {
         self.must_check_size |= std::mem::take(&mut self.is_visit_refused);
         self.is_oversized = false;
     }
 
     /// Like [`File::take_may_revert`], if the outdated reply can hide data from a read.
-    pub fn take_may_shrink(&mut self) -> bool {
+    pub(crate) fn take_may_shrink(&mut self) -> bool {
         self.may_shrink && self.take_may_revert()
     }
 
     /// If this returns `true`, the caller must wait for the inode lock.
-    pub fn take_may_revert(&mut self) -> bool {
+    pub(crate) fn take_may_revert(&mut self) -> bool {
         self.may_shrink &= !self.may_revert;
         std::mem::take(&mut self.may_revert)
     }
 
     /// Called once outdated replies have been applied.
-    pub fn on_reverted(&mut self) {
+    pub(crate) fn on_reverted(&mut self) {
         self.is_resized = true;
         self.is_oversized |= std::mem::take(&mut self.may_regrow_to) > self.size;
     }
 
     /// Completes an invalidation that was sent at `sent`.
-    pub fn on_invalidated(&mut self, sent: Token, dropped: Span) {
+    pub(crate) fn on_invalidated(&mut self, sent: Token, dropped: Span) {
         self.superseded = self.superseded.max(sent);
         // An invalidation waits for the pages that earlier requests have locked.
         if self.filled <= sent {
@@ -350,7 +356,7 @@ impl File {
     }
 
     /// Starts a refresh, and returns the pages to drop. Later changes make the file due again.
-    pub fn take_stale(&mut self) -> Span {
+    pub(crate) fn take_stale(&mut self) -> Span {
         if self.has_other_size() {
             // The old last page is padded with zeros, which the new size would expose as data.
             self.mark_stale(Span::from_byte(self.size.min(self.kernel_size)));

@@ -113,58 +113,58 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub fn get(&self, ino: InodeId) -> Option<&File> {
+    pub(crate) fn get(&self, ino: InodeId) -> Option<&File> {
         self.files.get(&ino).map(Box::as_ref)
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.files.len()
     }
 
-    pub fn clock(&self) -> Token {
+    pub(crate) fn clock(&self) -> Token {
         self.clock
     }
 
-    pub fn is_open(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_open(&self, ino: InodeId) -> bool {
         self.open.contains_key(&ino)
     }
 
-    pub fn is_cached(&self, handle: Handle) -> bool {
+    pub(crate) fn is_cached(&self, handle: Handle) -> bool {
         self.handles.get(&handle).is_some_and(|handle| handle.is_cached)
     }
 
-    pub fn has_direct_writer(&self, ino: InodeId) -> bool {
+    pub(crate) fn has_direct_writer(&self, ino: InodeId) -> bool {
         self.open.get(&ino).is_some_and(|open| open.direct_writers > 0)
     }
 
-    pub fn may_have_stores_in_holes(&self, ino: InodeId) -> bool {
+    pub(crate) fn may_have_stores_in_holes(&self, ino: InodeId) -> bool {
         self.get(ino).is_some_and(|file| file.is_sparse)
             && self.open.get(&ino).is_some_and(|open| open.mappable_handles > 0)
     }
 
-    pub fn pages(&self, ino: InodeId) -> Span {
+    pub(crate) fn pages(&self, ino: InodeId) -> Span {
         self.get(ino).map(File::pages).unwrap_or_default()
     }
 
-    pub fn is_leased(&self, now: Time, ino: InodeId) -> bool {
+    pub(crate) fn is_leased(&self, now: Time, ino: InodeId) -> bool {
         self.get(ino).is_some_and(|file| file.is_leased(now))
     }
 
-    pub fn has_stale_pages(&self, ino: InodeId) -> bool {
+    pub(crate) fn has_stale_pages(&self, ino: InodeId) -> bool {
         self.get(ino).is_some_and(File::has_stale_pages) || self.refreshes.contains_key(&ino)
     }
 
-    pub fn sizes(&self, now: Time, ino: InodeId) -> Option<(u64, u64)> {
+    pub(crate) fn sizes(&self, now: Time, ino: InodeId) -> Option<(u64, u64)> {
         let file = self.get(ino)?;
         Some((file.known_kernel_size(now, self.refreshes.contains_key(&ino))?, file.size()))
     }
 
-    pub fn mark_stale(&mut self, now: Time, ino: InodeId, span: Span) {
+    pub(crate) fn mark_stale(&mut self, now: Time, ino: InodeId, span: Span) {
         self.files.entry(ino).and_modify(|file| file.mark_stale(span));
         self.schedule_check(now, ino);
     }
 
-    pub fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
+    pub(crate) fn unverified_files(&mut self, has_lease: bool) -> Vec<InodeId> {
         if !has_lease {
             self.unverified.extend(self.open.keys());
         }
@@ -174,28 +174,28 @@ impl Files {
         self.unverified.iter().copied().collect()
     }
 
-    pub fn page_use(&mut self, ino: InodeId) -> Option<&mut PageUse> {
+    pub(crate) fn page_use(&mut self, ino: InodeId) -> Option<&mut PageUse> {
         self.open.get_mut(&ino).map(|open| &mut open.page_use)
     }
 
     /// The cached write in flight to any of these pages.
-    pub fn cached_write(&self, ino: InodeId, span: Span) -> Option<Token> {
+    pub(crate) fn cached_write(&self, ino: InodeId, span: Span) -> Option<Token> {
         let (token, written) = self.open.get(&ino)?.cached_write?;
         written.overlaps(span).then_some(token)
     }
 
     /// Whether the open file has had pages since its last drain.
-    pub fn is_undrained(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_undrained(&self, ino: InodeId) -> bool {
         let both = self.get(ino).zip(self.open.get(&ino));
         both.is_some_and(|(file, open)| file.last_fill() > open.drained)
     }
 
-    pub fn on_drained(&mut self, ino: InodeId, began: Token) {
+    pub(crate) fn on_drained(&mut self, ino: InodeId, began: Token) {
         self.open.entry(ino).and_modify(|open| open.drained = open.drained.max(began));
     }
 
     /// Records attributes from the client.
-    pub fn observe(&mut self, now: Time, attributes: &Attributes, source: Source) {
+    pub(crate) fn observe(&mut self, now: Time, attributes: &Attributes, source: Source) {
         let ino = attributes.ino;
         if attributes.kind != FileKind::File {
             return;
@@ -208,7 +208,7 @@ impl Files {
     }
 
     /// Records an entry that the kernel took from a READDIRPLUS reply.
-    pub fn on_listed(&mut self, attributes: &Attributes) {
+    pub(crate) fn on_listed(&mut self, attributes: &Attributes) {
         let new = || File::new(attributes, self.clock).into();
         let file = self.files.entry(attributes.ino).or_insert_with(new);
         if !self.open.contains_key(&attributes.ino) {
@@ -217,13 +217,19 @@ impl Files {
     }
 
     /// Whether a reply may give the attributes a TTL. `is_strict` is unset with `relaxed=`.
-    pub fn may_cache(&self, ino: InodeId, is_strict: bool) -> bool {
+    pub(crate) fn may_cache(&self, ino: InodeId, is_strict: bool) -> bool {
         let Some(open) = self.open.get(&ino) else { return true };
         let must_order_reads = is_strict && open.is_written_past_cache();
         !must_order_reads && !self.get(ino).is_some_and(File::is_due)
     }
 
-    pub fn on_opened(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
+    pub(crate) fn on_opened(
+        &mut self,
+        ino: InodeId,
+        handle: Handle,
+        mode: OpenMode,
+        how: ContentCache,
+    ) {
         self.on_closed(handle);
         let cached = self.files.entry(ino).or_default().pages();
         let is_cached = how != ContentCache::Bypass;
@@ -255,7 +261,13 @@ impl Files {
     }
 
     /// Adds a handle that an earlier process opened, and drops the file's pages.
-    pub fn inherit(&mut self, ino: InodeId, handle: Handle, mode: OpenMode, how: ContentCache) {
+    pub(crate) fn inherit(
+        &mut self,
+        ino: InodeId,
+        handle: Handle,
+        mode: OpenMode,
+        how: ContentCache,
+    ) {
         self.files.insert(ino, File::inherited().into());
         self.on_opened(ino, handle, mode, how);
         self.open.entry(ino).and_modify(|open| open.is_inherited = true);
@@ -263,15 +275,15 @@ impl Files {
     }
 
     /// Whether an earlier process opened the file.
-    pub fn is_inherited(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_inherited(&self, ino: InodeId) -> bool {
         self.open.get(&ino).is_some_and(|open| open.is_inherited)
     }
 
-    pub fn is_refreshing(&self) -> bool {
+    pub(crate) fn is_refreshing(&self) -> bool {
         !self.refreshes.is_empty()
     }
 
-    pub fn on_closed(&mut self, handle: Handle) {
+    pub(crate) fn on_closed(&mut self, handle: Handle) {
         let Some(handle) = self.handles.remove(&handle) else { return };
         let open = self.open.get_mut(&handle.ino).expect("the file of a handle is open");
         open.handles -= 1;
@@ -286,7 +298,7 @@ impl Files {
     }
 
     /// Observes a request. `lease` returns the lease on a file's data.
-    pub fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         now: Time,
         token: Token,
@@ -330,22 +342,22 @@ impl Files {
     }
 
     /// Records pages that are filled after all invalidations so far.
-    pub fn on_read_repeated(&mut self, now: Time, ino: InodeId, span: Span) {
+    pub(crate) fn on_read_repeated(&mut self, now: Time, ino: InodeId, span: Span) {
         let next = Token(self.clock.0 + 1);
         self.files.entry(ino).and_modify(|file| file.on_fill(next, span));
         self.schedule_check(now, ino);
     }
 
-    pub fn is_visited(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_visited(&self, ino: InodeId) -> bool {
         self.sent.values().any(|sent| sent.ino == ino && sent.dropped.is_none())
     }
 
-    pub fn on_visit_refused(&mut self, ino: InodeId) {
+    pub(crate) fn on_visit_refused(&mut self, ino: InodeId) {
         self.files.entry(ino).and_modify(|file| file.is_visit_refused = true);
     }
 
     /// Records that a write took effect at `actual` offset.
-    pub fn on_written(&mut self, thread: u32, request: &InFlight, actual: u64) {
+    pub(crate) fn on_written(&mut self, thread: u32, request: &InFlight, actual: u64) {
         let &InFlight::Write { ino, offset, end, paged, mapped: false } = request else { return };
         let (Some(file), Some(open)) = (self.files.get_mut(&ino), self.open.get_mut(&ino)) else {
             return;
@@ -371,7 +383,7 @@ impl Files {
     }
 
     /// Returns whether a reply must wait for a refresh. Its attributes must have been observed.
-    pub fn hold(
+    pub(crate) fn hold(
         &mut self,
         now: Time,
         token: Token,
@@ -483,7 +495,7 @@ impl Files {
 
     /// Starts a refresh if the file is open and due. Returns whether one is running, in which case
     /// `waiter` is released after it.
-    pub fn refresh(&mut self, ino: InodeId, waiter: Option<Token>) -> bool {
+    pub(crate) fn refresh(&mut self, ino: InodeId, waiter: Option<Token>) -> bool {
         let Some(file) = self.files.get(&ino).filter(|_| self.is_open(ino)) else { return false };
         let is_needed = file.is_due() || self.refreshes.contains_key(&ino);
         if is_needed {
@@ -494,7 +506,7 @@ impl Files {
     }
 
     /// Makes sure that a refresh of the open file ends with a visit. Returns whether that is new.
-    pub fn refresh_with_visit(&mut self, ino: InodeId) -> bool {
+    pub(crate) fn refresh_with_visit(&mut self, ino: InodeId) -> bool {
         let Some(file) = self.files.get_mut(&ino) else { return false };
         if file.is_oversized() && self.refreshes.contains_key(&ino) {
             return false;
@@ -504,7 +516,7 @@ impl Files {
     }
 
     /// Like [`Files::refresh`], as the last step of a grant. Later grants skip a current file.
-    pub fn verify(&mut self, now: Time, ino: InodeId, waiter: Token) -> bool {
+    pub(crate) fn verify(&mut self, now: Time, ino: InodeId, waiter: Token) -> bool {
         let is_held = self.refresh(ino, Some(waiter));
         if !is_held && self.is_leased(now, ino) {
             self.unverified.remove(&ino);
@@ -513,7 +525,7 @@ impl Files {
     }
 
     /// Records the effect of a reply that is being sent.
-    pub fn on_reply(
+    pub(crate) fn on_reply(
         &mut self,
         now: Time,
         token: Token,
@@ -583,13 +595,13 @@ impl Files {
         self.schedule_check(now, ino);
     }
 
-    pub fn on_pages_unlocked(&mut self, ino: InodeId) {
+    pub(crate) fn on_pages_unlocked(&mut self, ino: InodeId) {
         self.ready.extend(self.refreshes.contains_key(&ino).then_some(ino));
     }
 
     /// Returns whether the file has pages that survive a recall. Without a lease, only those of a
     /// closed file do: the next open compares the versions, whereas a mapping would just use them.
-    pub fn keep_pages(&mut self, ino: InodeId, data: SurvivingData) -> bool {
+    pub(crate) fn keep_pages(&mut self, ino: InodeId, data: SurvivingData) -> bool {
         let Some(file) = self.files.get_mut(&ino).filter(|file| !file.pages().is_empty()) else {
             return false;
         };
@@ -601,12 +613,12 @@ impl Files {
         }
     }
 
-    pub fn on_lease_lost(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn on_lease_lost(&mut self, now: Time, ino: InodeId) {
         self.files.entry(ino).and_modify(|file| file.on_lease_lost());
         self.schedule_check(now, ino);
     }
 
-    pub fn on_all_leases_lost(&mut self, now: Time) {
+    pub(crate) fn on_all_leases_lost(&mut self, now: Time) {
         self.files.values_mut().for_each(|file| file.on_lease_lost());
         for ino in self.open.keys().copied().collect::<Vec<_>>() {
             self.schedule_check(now, ino);
@@ -614,7 +626,7 @@ impl Files {
     }
 
     /// Observes a notification that is being sent, for any reason.
-    pub fn on_notification(&mut self, id: u64, notification: &Notification) {
+    pub(crate) fn on_notification(&mut self, id: u64, notification: &Notification) {
         if let Some((ino, dropped)) = notification.target()
             && self.files.contains_key(&ino)
         {
@@ -623,7 +635,7 @@ impl Files {
     }
 
     /// Called when a writeback of the file completes.
-    pub fn on_written_back(&mut self, ino: InodeId, notifications: &mut Notifications) {
+    pub(crate) fn on_written_back(&mut self, ino: InodeId, notifications: &mut Notifications) {
         let mut drops = self.sent.values_mut().filter(|sent| sent.dropped.is_some());
         let Some(oldest) = drops.find(|sent| sent.ino == ino) else { return };
         oldest.writebacks += 1;
@@ -633,13 +645,13 @@ impl Files {
         }
     }
 
-    pub fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
+    pub(crate) fn on_visited(&mut self, id: u64, ino: InodeId, size: u64) {
         if let Some((file, refresh)) = self.files.get_mut(&ino).zip(self.refreshes.get_mut(&ino)) {
             refresh.on_visited(id, file, size);
         }
     }
 
-    pub fn on_notified(&mut self, id: u64) {
+    pub(crate) fn on_notified(&mut self, id: u64) {
         if let Some((ino, waiters)) = self.lock_waits.remove(&id) {
             self.files.entry(ino).and_modify(|file| file.on_reverted());
             for token in waiters {
@@ -664,12 +676,12 @@ impl Files {
     }
 
     /// Whether [`Files::poll`] may have anything to do.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.ready.is_empty() || !self.released.is_empty()
     }
 
     /// Advances the refreshes, and returns the next request that has stopped waiting.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         now: Time,
         requests: &InFlightRequests,
@@ -698,7 +710,7 @@ impl Files {
         self.released.pop_front()
     }
 
-    pub fn on_deadline(&mut self, now: Time) {
+    pub(crate) fn on_deadline(&mut self, now: Time) {
         while let Some(&(at, ino)) = self.checks.first()
             && at <= now
         {
@@ -714,19 +726,19 @@ impl Files {
         self.ready.extend(self.refreshes.keys());
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         let postponed = self.refreshes.values().filter_map(Refresh::deadline);
         postponed.chain(self.checks.first().map(|&(at, _)| at)).min().unwrap_or(Time::NEVER)
     }
 
     /// Called when the kernel evicts the inode.
-    pub fn forget(&mut self, ino: InodeId) {
+    pub(crate) fn forget(&mut self, ino: InodeId) {
         self.files.remove(&ino);
         let waiters = self.refreshes.remove(&ino).into_iter().flat_map(Refresh::into_waiters);
         self.released.extend(waiters.map(|token| Released { token, size: None }));
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let handles: u32 = self.open.values().map(|open| open.handles).sum();
         assert_eq!(handles as usize, self.handles.len());
         let checks = self.open.iter().filter_map(|(ino, open)| Some((open.check_at?, *ino)));

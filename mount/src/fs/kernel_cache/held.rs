@@ -25,44 +25,44 @@ pub(super) struct HeldReplies {
 }
 
 impl HeldReplies {
-    pub fn add(&mut self, token: Token, reply: HeldReply) {
+    pub(crate) fn add(&mut self, token: Token, reply: HeldReply) {
         self.replies.insert(token, reply);
         self.new.push_back(token);
     }
 
-    pub fn contains(&self, token: Token) -> bool {
+    pub(crate) fn contains(&self, token: Token) -> bool {
         self.replies.contains_key(&token)
     }
 
-    pub fn poll_new(&mut self) -> Option<Token> {
+    pub(crate) fn poll_new(&mut self) -> Option<Token> {
         self.new.pop_front()
     }
 
     /// Ends one wait. Returns the reply if that was the last.
-    pub fn release(&mut self, token: Token) -> Option<HeldReply> {
+    pub(crate) fn release(&mut self, token: Token) -> Option<HeldReply> {
         let held = self.replies.get_mut(&token)?;
         held.waits -= 1;
         if held.waits == 0 { self.remove(token) } else { None }
     }
 
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&Token, &mut HeldReply)> {
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&Token, &mut HeldReply)> {
         self.replies.iter_mut()
     }
 
-    pub fn pop_expired(&mut self, now: Time) -> Option<(Token, HeldReply)> {
+    pub(crate) fn pop_expired(&mut self, now: Time) -> Option<(Token, HeldReply)> {
         let token = self
             .iter_mut()
             .find_map(|(token, held)| held.countdown.is_over(now).then_some(*token))?;
         Some((token, self.remove(token)?))
     }
 
-    pub fn expire(&mut self, now: Time, token: Token) {
+    pub(crate) fn expire(&mut self, now: Time, token: Token) {
         if let Some(held) = self.replies.get_mut(&token) {
             held.countdown = Countdown::new(now, std::time::Duration::ZERO);
         }
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.replies.values().map(|held| held.countdown.next_check()).min().unwrap_or(Time::NEVER)
     }
 

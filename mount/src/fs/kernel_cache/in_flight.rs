@@ -82,7 +82,7 @@ impl InFlight {
     /// Extracts the details of a request, or returns `None` if it does not affect caching.
     /// `directory` is the inode being listed, if any. `is_cached` returns whether a handle uses the
     /// page cache.
-    pub fn from_request(
+    pub(crate) fn from_request(
         request: &Request,
         directory: Option<InodeId>,
         is_cached: impl Fn(&Handle) -> bool,
@@ -155,7 +155,7 @@ impl InFlight {
     }
 
     /// The inode of a request that uses or changes a file.
-    pub fn inode(&self) -> Option<InodeId> {
+    pub(crate) fn inode(&self) -> Option<InodeId> {
         match *self {
             InFlight::Revalidate { ino }
             | InFlight::Visit(ino)
@@ -171,7 +171,7 @@ impl InFlight {
     }
 
     /// Whether the kernel applies the attributes in the reply even if they are superseded.
-    pub fn always_sets_size(&self) -> bool {
+    pub(crate) fn always_sets_size(&self) -> bool {
         matches!(
             self,
             InFlight::SetAttributes { .. }
@@ -181,7 +181,7 @@ impl InFlight {
     }
 
     /// Whether the kernel may count this as a background request.
-    pub fn may_be_background(&self) -> bool {
+    pub(crate) fn may_be_background(&self) -> bool {
         matches!(self, InFlight::Read { .. } | InFlight::Write { .. } | InFlight::Release)
     }
 }
@@ -199,7 +199,7 @@ pub(super) struct InFlightRequests {
 }
 
 impl InFlightRequests {
-    pub fn begin(&mut self, token: Token, thread: u32, request: InFlight) {
+    pub(crate) fn begin(&mut self, token: Token, thread: u32, request: InFlight) {
         pages_locked_by(&request)
             .into_iter()
             .for_each(|ino| *self.locked_pages.entry(ino).or_default() += 1);
@@ -211,12 +211,12 @@ impl InFlightRequests {
     }
 
     /// Returns the requesting thread and the request.
-    pub fn get(&self, token: Token) -> Option<&(u32, InFlight)> {
+    pub(crate) fn get(&self, token: Token) -> Option<&(u32, InFlight)> {
         self.requests.get(&token)
     }
 
     /// The requests up to `last`, except writebacks.
-    pub fn up_to(&self, last: Token) -> impl Iterator<Item = (Token, &InFlight)> {
+    pub(crate) fn up_to(&self, last: Token) -> impl Iterator<Item = (Token, &InFlight)> {
         let old = self.requests.select(move |token, (_, request)| {
             *token <= last && !matches!(request, InFlight::Write { mapped: true, .. })
         });
@@ -225,7 +225,7 @@ impl InFlightRequests {
 
     /// Removes a completed request. Its pages count as locked until the call to
     /// [`InFlightRequests::unlock_pages`].
-    pub fn end(&mut self, token: Token) -> Option<(u32, InFlight)> {
+    pub(crate) fn end(&mut self, token: Token) -> Option<(u32, InFlight)> {
         let ended = self.requests.remove(&token)?;
         if let InFlight::Write { ino, mapped: true, .. } = ended.1 {
             self.writebacks.remove(&(ino, token));
@@ -235,13 +235,13 @@ impl InFlightRequests {
 
     /// Releases the page locks of a completed request. Returns the inode if none of its pages
     /// remain locked.
-    pub fn unlock_pages(&mut self, request: &InFlight) -> Option<InodeId> {
+    pub(crate) fn unlock_pages(&mut self, request: &InFlight) -> Option<InodeId> {
         self.background -= usize::from(request.may_be_background());
         pages_locked_by(request).filter(|&ino| decrement(&mut self.locked_pages, ino))
     }
 
     /// Whether this request may hold any directory's lock.
-    pub fn locks_a_directory(&self, token: Token) -> bool {
+    pub(crate) fn locks_a_directory(&self, token: Token) -> bool {
         self.get(token).is_some_and(|(_, request)| {
             matches!(
                 request,
@@ -254,33 +254,33 @@ impl InFlightRequests {
     }
 
     /// Whether any request holds page locks on the inode.
-    pub fn locks_pages(&self, ino: InodeId) -> bool {
+    pub(crate) fn locks_pages(&self, ino: InodeId) -> bool {
         self.locked_pages.contains_key(&ino)
     }
 
     /// An upper bound on the number of background requests.
-    pub fn background(&self) -> usize {
+    pub(crate) fn background(&self) -> usize {
         self.background
     }
 
-    pub fn files_with_locked_pages(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn files_with_locked_pages(&self) -> impl Iterator<Item = InodeId> {
         self.locked_pages.keys().copied()
     }
 
     /// The writebacks of the file's mapped pages, oldest first.
-    pub fn writebacks(&self, ino: InodeId) -> impl DoubleEndedIterator<Item = Token> {
+    pub(crate) fn writebacks(&self, ino: InodeId) -> impl DoubleEndedIterator<Item = Token> {
         self.writebacks.range((ino, Token::MIN)..=(ino, Token::MAX)).map(|(_, token)| *token)
     }
 
     /// The oldest request that writes to the file, including writebacks.
-    pub fn oldest_write(&self, file: InodeId) -> Option<Token> {
+    pub(crate) fn oldest_write(&self, file: InodeId) -> Option<Token> {
         self.oldest(|request| {
             matches!(*request, InFlight::Write { ino, .. } | InFlight::ModifyRange { ino, .. }
                 if ino == file)
         })
     }
 
-    pub fn truncation(&self, file: InodeId) -> Option<Token> {
+    pub(crate) fn truncation(&self, file: InodeId) -> Option<Token> {
         self.oldest(|request| {
             matches!(*request, InFlight::SetAttributes { ino, truncates: true } if ino == file)
         })
@@ -288,7 +288,7 @@ impl InFlightRequests {
 
     /// The oldest link, unlink, rename or copy, which may hold the file's inode lock while it waits
     /// for other mounts.
-    pub fn possible_lock_holder(&self, file: InodeId) -> Option<Token> {
+    pub(crate) fn possible_lock_holder(&self, file: InodeId) -> Option<Token> {
         self.oldest(|request| match *request {
             InFlight::ModifyRange { ino, .. } => ino == file,
             InFlight::Name { cacheable, .. } => !cacheable,
@@ -306,7 +306,7 @@ impl InFlightRequests {
     /// If an entry shows that a file changed, the kernel drops the file's pages, waiting for any
     /// page locks, before it caches this entry and the following ones. Their TTLs would then start
     /// later than the mount assumes. Requests that lock pages after the reply are not considered.
-    pub fn entries_before_wait(&self, entries: &[DirectoryEntry]) -> usize {
+    pub(crate) fn entries_before_wait(&self, entries: &[DirectoryEntry]) -> usize {
         let may_wait = |entry: &DirectoryEntry| self.locks_pages(entry.attributes.ino);
         entries.iter().position(may_wait).unwrap_or(entries.len())
     }

@@ -24,11 +24,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct InvalidationId(pub u64);
+pub(crate) struct InvalidationId(pub u64);
 
 /// Identifies a delegation recall or a writeback barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RecallId(pub u64);
+pub(crate) struct RecallId(pub u64);
 
 /// A recall that waits for an invalidation. `fell_back` records whether the invalidation belongs to
 /// the recall's fallback. Once a recall has fallen back, it no longer waits for its original
@@ -67,7 +67,7 @@ struct Recall {
 
 /// An action or event for the owner of [`Invalidations`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum InvalidationOutput {
+pub(crate) enum InvalidationOutput {
     /// Send an invalidation to the kernel.
     Send { id: InvalidationId, invalidation: KernelInvalidation },
     /// The recall is complete.
@@ -80,7 +80,7 @@ pub enum InvalidationOutput {
 
 /// The invalidations and recalls in progress.
 #[derive(Debug, Default)]
-pub struct Invalidations {
+pub(crate) struct Invalidations {
     invalidations: BTreeMap<KernelInvalidation, SentInvalidation>,
     by_id: BTreeMap<InvalidationId, KernelInvalidation>,
     recalls: BTreeMap<RecallId, Recall>,
@@ -96,7 +96,7 @@ pub struct Invalidations {
 impl Invalidations {
     /// Starts a recall of the attributes and pages of `inodes`. Returns `true` if pages may remain
     /// cached afterward.
-    pub fn begin_recall(
+    pub(crate) fn begin_recall(
         &mut self,
         now: Time,
         id: RecallId,
@@ -134,14 +134,14 @@ impl Invalidations {
     }
 
     /// See [`RecallConditions::awaits_names`].
-    pub fn on_names_recalled(&mut self, id: RecallId) {
+    pub(crate) fn on_names_recalled(&mut self, id: RecallId) {
         self.recalls.entry(id).and_modify(|recall| recall.awaits_names = false);
         self.finish_if_done(id);
     }
 
     /// Makes the kernel write back and drop page ranges. Emits [`InvalidationOutput::RecallDone`]
     /// with `id` on completion or when `countdown` expires.
-    pub fn begin_drop(
+    pub(crate) fn begin_drop(
         &mut self,
         id: RecallId,
         parts: Vec<KernelInvalidation>,
@@ -167,30 +167,30 @@ impl Invalidations {
     }
 
     /// Invalidates the inode's attributes and pages, independently of any recall.
-    pub fn drop_pages(&mut self, ino: InodeId) {
+    pub(crate) fn drop_pages(&mut self, ino: InodeId) {
         self.send_or_resend(KernelInvalidation::Inode { ino }, Vec::new());
     }
 
     /// Invalidates the inode's attributes. Emits [`InvalidationOutput::Settled`] on completion.
-    pub fn invalidate_attributes(&mut self, ino: InodeId) {
+    pub(crate) fn invalidate_attributes(&mut self, ino: InodeId) {
         self.send_or_resend(KernelInvalidation::Attributes { ino }, Vec::new());
     }
 
     /// Invalidates all dentries, independently of any recall.
-    pub fn invalidate_all_dentries(&mut self) {
+    pub(crate) fn invalidate_all_dentries(&mut self) {
         self.send_or_resend(KernelInvalidation::AllNames, Vec::new());
     }
 
     /// Schedules a retry because the kernel did not know the inode. Either the reply that
     /// introduces the inode or its FORGET may still be in flight.
-    pub fn on_unknown_inode(&mut self, now: Time, id: InvalidationId) {
+    pub(crate) fn on_unknown_inode(&mut self, now: Time, id: InvalidationId) {
         self.retry_timeouts.entry(id).or_insert(Countdown::new(now, RETRY_TIMEOUT));
         self.retries.insert((now + RETRY_DELAY, id));
     }
 
     /// Sends the retries that are due. If `kernel_has_inode` returns `false`, the kernel has
     /// evicted the inode and the invalidation counts as complete.
-    pub fn retry(&mut self, now: Time, kernel_has_inode: impl Fn(InodeId) -> bool) {
+    pub(crate) fn retry(&mut self, now: Time, kernel_has_inode: impl Fn(InodeId) -> bool) {
         while let Some(&(at, id)) = self.retries.first()
             && at <= now
         {
@@ -211,7 +211,7 @@ impl Invalidations {
     }
 
     /// Completes an invalidation.
-    pub fn on_invalidated(&mut self, id: InvalidationId) {
+    pub(crate) fn on_invalidated(&mut self, id: InvalidationId) {
         self.retry_timeouts.remove(&id);
         let Some(invalidation) = self.by_id.remove(&id) else { return };
         let sent =
@@ -231,7 +231,7 @@ impl Invalidations {
     }
 
     /// Starts the fallbacks that are due.
-    pub fn on_deadline(&mut self, now: Time) {
+    pub(crate) fn on_deadline(&mut self, now: Time) {
         while let Some(&(at, id)) = self.deadlines.first()
             && at <= now
         {
@@ -247,14 +247,14 @@ impl Invalidations {
     }
 
     /// When to call [`Invalidations::on_deadline`] and [`Invalidations::retry`].
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         let deadline = self.deadlines.first().map_or(Time::NEVER, |&(at, _)| at);
         let retry = self.retries.first().map_or(Time::NEVER, |&(at, _)| at);
         deadline.min(retry)
     }
 
     /// Discards the recalls of a lost session. Drops continue, because page faults wait for them.
-    pub fn discard_recalls(&mut self) {
+    pub(crate) fn discard_recalls(&mut self) {
         self.recalls.retain(|_, recall| recall.is_own);
         self.deadlines.retain(|(_, id)| self.recalls.contains_key(id));
 
@@ -267,16 +267,16 @@ impl Invalidations {
     }
 
     /// Whether [`Invalidations::poll`] has an output.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.outputs.is_empty()
     }
 
-    pub fn poll(&mut self) -> Option<InvalidationOutput> {
+    pub(crate) fn poll(&mut self) -> Option<InvalidationOutput> {
         self.outputs.pop_front()
     }
 
     /// Panics if an invariant is violated.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert_eq!(self.invalidations.len(), self.by_id.len(), "each invalidation has one ID");
         for (id, recall) in &self.recalls {
             assert_eq!(
@@ -336,7 +336,7 @@ impl Invalidations {
 
 /// The kernel state that determines how a recall proceeds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RecallConditions {
+pub(crate) struct RecallConditions {
     /// Whether the recall also waits for [`Invalidations::on_names_recalled`].
     pub awaits_names: bool,
     /// Whether an in-flight request holds page locks.

@@ -55,7 +55,7 @@ pub(super) struct Listings {
 impl Listings {
     /// Chooses the cache mode for a directory being opened. `expiry` is when its last dentry
     /// expires.
-    pub fn open(
+    pub(crate) fn open(
         &mut self,
         now: Time,
         ino: InodeId,
@@ -77,42 +77,42 @@ impl Listings {
     }
 
     /// Records the length of a directory's first batch.
-    pub fn on_listed(&mut self, ino: InodeId, entries: usize) {
+    pub(crate) fn on_listed(&mut self, ino: InodeId, entries: usize) {
         self.valid.entry(ino).and_modify(|listing| listing.entries = entries);
     }
 
-    pub fn on_lookup(&mut self, now: Time, parent: InodeId) {
+    pub(crate) fn on_lookup(&mut self, now: Time, parent: InodeId) {
         if let Some(listing) = self.valid.get_mut(&parent) {
             listing.lookups += usize::from(listing.opened + limits::SESSION_LEASE <= now);
         }
     }
 
-    pub fn close(&mut self, ino: InodeId, handle: Handle) {
+    pub(crate) fn close(&mut self, ino: InodeId, handle: Handle) {
         if self.is_cached(ino, handle) {
             self.handles.remove(&ino);
         }
     }
 
-    pub fn is_cached(&self, ino: InodeId, handle: Handle) -> bool {
+    pub(crate) fn is_cached(&self, ino: InodeId, handle: Handle) -> bool {
         self.handles.get(&ino) == Some(&handle)
     }
 
-    pub fn is_valid(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_valid(&self, ino: InodeId) -> bool {
         self.valid.contains_key(&ino)
     }
 
     /// Makes the next open drop the listing. Returns whether it was valid.
-    pub fn invalidate(&mut self, ino: InodeId) -> bool {
+    pub(crate) fn invalidate(&mut self, ino: InodeId) -> bool {
         self.valid.remove(&ino).is_some()
     }
 
     /// Invalidates all listings, and returns those that an open handle can still use.
-    pub fn invalidate_all(&mut self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn invalidate_all(&mut self) -> impl Iterator<Item = InodeId> {
         self.valid.clear();
         self.handles.keys().copied()
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.valid.len()
     }
 }

@@ -116,12 +116,12 @@ impl Notification {
 
     /// Like [`Visit::Lock`], before Linux 6.19. To invalidate a dentry, those versions lock the
     /// parent before they check that it is a directory (`fuse_reverse_inval_entry`).
-    pub fn wait_for_inode_lock(ino: InodeId) -> Self {
+    pub(crate) fn wait_for_inode_lock(ino: InodeId) -> Self {
         Notification::Invalidate(KernelInvalidation::Entry { parent: ino, name: b"-".to_vec() })
     }
 
     /// Invalidates a name that no dentry has, which still takes the lock.
-    pub fn wait_for_directory_lock(parent: InodeId) -> Self {
+    pub(crate) fn wait_for_directory_lock(parent: InodeId) -> Self {
         Notification::Invalidate(KernelInvalidation::Entry { parent, name: b".".to_vec() })
     }
 
@@ -145,28 +145,28 @@ pub(crate) struct Notifications {
 }
 
 impl Notifications {
-    pub fn owns(id: u64) -> bool {
+    pub(crate) fn owns(id: u64) -> bool {
         id & ID_BIT != 0
     }
 
-    pub fn new_id(&mut self) -> u64 {
+    pub(crate) fn new_id(&mut self) -> u64 {
         self.count += 1;
         ID_BIT | self.count
     }
 
     /// Queues a notification and returns its ID.
-    pub fn send(&mut self, notification: Notification) -> u64 {
+    pub(crate) fn send(&mut self, notification: Notification) -> u64 {
         let id = self.new_id();
         self.unsent.push_back((id, notification));
         id
     }
 
     /// Whether [`Notifications::poll`] has a notification.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.unsent.is_empty()
     }
 
-    pub fn poll(&mut self) -> Option<(u64, Notification)> {
+    pub(crate) fn poll(&mut self) -> Option<(u64, Notification)> {
         self.unsent.pop_front()
     }
 }

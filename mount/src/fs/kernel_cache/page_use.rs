@@ -46,7 +46,7 @@ impl PageUse {
     }
 
     /// `is_bystander` is set if the lock is on another file.
-    pub fn plan_flush(&mut self, is_bystander: bool) -> FlushPlan {
+    pub(crate) fn plan_flush(&mut self, is_bystander: bool) -> FlushPlan {
         // A new mtime would make the kernel drop the pages during the visit.
         let is_written = std::mem::take(&mut self.is_written);
         let keeps_pages = !is_written && self.visits_left > 0;

@@ -90,11 +90,11 @@ pub(super) struct Refreshed {
 impl Refresh {
     /// Skips the first step, because the writer is about to raise the size anyway. Until then,
     /// dropping a dirty page would write it back, which zeroes the bytes beyond the size.
-    pub fn after_extending_write(size: u64) -> Self {
+    pub(crate) fn after_extending_write(size: u64) -> Self {
         Refresh { step: Step::Extend, size, joined_size: size, ..Refresh::default() }
     }
 
-    pub fn has_started(&self) -> bool {
+    pub(crate) fn has_started(&self) -> bool {
         self.step != Step::DropStale || self.sent.is_some()
     }
 
@@ -103,16 +103,16 @@ impl Refresh {
     }
 
     /// Whether a thread of the mount may be about to set the size.
-    pub fn is_resizing(&self) -> bool {
+    pub(crate) fn is_resizing(&self) -> bool {
         self.is_extending() || matches!(self.visit, Progress::Answered)
     }
 
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         self.postponed_until.or(self.unblock_at)
     }
 
     /// Makes sure that all changes to `file` so far are covered, and lets a request wait for that.
-    pub fn join(&mut self, file: &File, waiter: Option<Token>) {
+    pub(crate) fn join(&mut self, file: &File, waiter: Option<Token>) {
         if self.has_started() && file.is_due() {
             self.next.get_or_insert_default().extend(waiter);
         } else {
@@ -122,7 +122,7 @@ impl Refresh {
     }
 
     /// Keeps the refresh from undoing a truncation to `size`.
-    pub fn limit(&mut self, size: u64) {
+    pub(crate) fn limit(&mut self, size: u64) {
         self.joined_size = self.joined_size.min(size);
         if !self.is_extending() {
             self.size = self.size.min(size);
@@ -130,27 +130,27 @@ impl Refresh {
     }
 
     /// Returns whether the reply to a write must wait, so that a busy writer cannot starve a visit.
-    pub fn hold_write(&mut self, token: Token) -> bool {
+    pub(crate) fn hold_write(&mut self, token: Token) -> bool {
         self.writes.extend((self.step == Step::Lower).then_some(token));
         self.step == Step::Lower
     }
 
     /// Called for the lookup of one of the file's `visits`, which does not say of which.
-    pub fn on_visit_arrived(&mut self, mut visits: impl Iterator<Item = u64>) {
+    pub(crate) fn on_visit_arrived(&mut self, mut visits: impl Iterator<Item = u64>) {
         if visits.all(|id| Some(id) == self.sent) {
             self.arrival = None;
         }
     }
 
     /// Returns the size with which to answer a visit at once, if the refresh waits for that.
-    pub fn answer_visit(&mut self, file: &mut File) -> Option<u64> {
+    pub(crate) fn answer_visit(&mut self, file: &mut File) -> Option<u64> {
         self.sent.filter(|_| self.step == Step::Lower)?;
         self.visit = Progress::Answered;
         Some(file.lower())
     }
 
     /// Records the kernel's size at the end of the visit `id`.
-    pub fn on_visited(&mut self, id: u64, file: &mut File, size: u64) {
+    pub(crate) fn on_visited(&mut self, id: u64, file: &mut File, size: u64) {
         if self.sent == Some(id) {
             self.visit = Progress::Complete;
             file.on_size_reached(size);
@@ -161,7 +161,7 @@ impl Refresh {
     /// write can have a page locked, and others a directory. The kernel does not reveal all such
     /// cycles. If the visit still does not arrive, only the requests that depend on the kernel's
     /// size keep waiting. They time out rather than use the old one.
-    pub fn unblock(&mut self, now: Time, requests: &InFlightRequests) -> Vec<Token> {
+    pub(crate) fn unblock(&mut self, now: Time, requests: &InFlightRequests) -> Vec<Token> {
         if self.unblock_at.is_none_or(|at| now < at) {
             return Vec::new();
         }
@@ -183,7 +183,7 @@ impl Refresh {
         released
     }
 
-    pub fn on_notified(&mut self, id: u64, file: &mut File) {
+    pub(crate) fn on_notified(&mut self, id: u64, file: &mut File) {
         if self.sent.take_if(|sent| *sent == id).is_none() {
             return;
         }
@@ -206,7 +206,7 @@ impl Refresh {
     ///
     /// While the file `is_busy`, each step is postponed briefly. That is not needed for
     /// correctness. It keeps notifier threads from blocking in the kernel.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         now: Time,
         ino: InodeId,
@@ -264,7 +264,7 @@ impl Refresh {
     }
 
     /// The requests that waited for an inode that the kernel has evicted.
-    pub fn into_waiters(self) -> impl Iterator<Item = Token> {
+    pub(crate) fn into_waiters(self) -> impl Iterator<Item = Token> {
         let others = self.writes.into_iter().chain(self.truncation);
         self.waiters.into_iter().chain(self.next.into_iter().flatten()).chain(others)
     }

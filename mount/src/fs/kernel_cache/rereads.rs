@@ -22,11 +22,11 @@ pub(super) struct Rereads {
 
 impl Rereads {
     /// `cached` are the pages from before the file was opened.
-    pub fn new(cached: Span) -> Self {
+    pub(crate) fn new(cached: Span) -> Self {
         Rereads { filled: cached, ..Rereads::default() }
     }
 
-    pub fn on_read(&mut self, span: Span, thread: u32) {
+    pub(crate) fn on_read(&mut self, span: Span, thread: u32) {
         self.repeated.add(span.intersection(self.filled));
         self.filled.add(span);
 
@@ -36,12 +36,12 @@ impl Rereads {
     }
 
     /// Called for the request of a cached write.
-    pub fn on_write(&mut self, offset: u64, end: u64) {
+    pub(crate) fn on_write(&mut self, offset: u64, end: u64) {
         self.filled.add(Span::within_bytes(offset, end));
     }
 
     /// Returns the pages that may lack the data that `thread` has written.
-    pub fn on_written(&mut self, offset: u64, end: u64, thread: u32) -> Span {
+    pub(crate) fn on_written(&mut self, offset: u64, end: u64, thread: u32) -> Span {
         let by_others = self.recent.take().filter(|(_, reader)| *reader != Some(thread));
         let Some((read, _)) = by_others else { return Span::default() };
 

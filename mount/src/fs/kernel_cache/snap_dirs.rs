@@ -18,17 +18,17 @@ pub(super) struct SnapDirs {
 }
 
 impl SnapDirs {
-    pub fn on_attributes(&mut self, attributes: &Attributes) {
+    pub(crate) fn on_attributes(&mut self, attributes: &Attributes) {
         if attributes.xattrs.has(XattrFlags::SNAPSHOTS) && attributes.links > 0 {
             self.by_parent.insert(attributes.parent, attributes.ino);
         }
     }
 
-    pub fn forget(&mut self, ino: InodeId) {
+    pub(crate) fn forget(&mut self, ino: InodeId) {
         self.by_parent.remove(&ino);
     }
 
-    pub fn on_request(&mut self, token: Token, request: &Request) {
+    pub(crate) fn on_request(&mut self, token: Token, request: &Request) {
         let parent = match request {
             Request::SetAttributes { ino, .. } => ino,
             Request::SetXattr { ino, new } if new.name == ACCESS_ACL => ino,
@@ -39,7 +39,7 @@ impl SnapDirs {
     }
 
     /// Returns the `.snap` whose attributes must be invalidated before the reply is sent.
-    pub fn on_reply(&mut self, token: Token) -> Option<InodeId> {
+    pub(crate) fn on_reply(&mut self, token: Token) -> Option<InodeId> {
         self.changing.remove(&token)
     }
 }

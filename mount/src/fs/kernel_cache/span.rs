@@ -10,42 +10,42 @@ pub(super) struct Span {
 }
 
 impl Span {
-    pub const ALL: Span = Span { first: 0, end: u64::MAX };
+    pub(crate) const ALL: Span = Span { first: 0, end: u64::MAX };
 
     /// The pages that contain the bytes `start..end`.
-    pub fn of_bytes(start: u64, end: u64) -> Span {
+    pub(crate) fn of_bytes(start: u64, end: u64) -> Span {
         let (first, end) = touched(start, end);
         Span { first, end }
     }
 
     /// The pages that lie entirely in the bytes `start..end`.
-    pub fn within_bytes(start: u64, end: u64) -> Span {
+    pub(crate) fn within_bytes(start: u64, end: u64) -> Span {
         Span { first: start.div_ceil(PAGE_BYTES), end: end / PAGE_BYTES }
     }
 
     /// The page that contains `offset`, and all later ones.
-    pub fn from_byte(offset: u64) -> Span {
+    pub(crate) fn from_byte(offset: u64) -> Span {
         Span { first: offset / PAGE_BYTES, end: u64::MAX }
     }
 
-    pub fn is_empty(self) -> bool {
+    pub(crate) fn is_empty(self) -> bool {
         self.first >= self.end
     }
 
-    pub fn length(self) -> u64 {
+    pub(crate) fn length(self) -> u64 {
         self.end.saturating_sub(self.first)
     }
 
-    pub fn overlaps(self, other: Span) -> bool {
+    pub(crate) fn overlaps(self, other: Span) -> bool {
         !self.intersection(other).is_empty()
     }
 
-    pub fn intersection(self, other: Span) -> Span {
+    pub(crate) fn intersection(self, other: Span) -> Span {
         Span { first: self.first.max(other.first), end: self.end.min(other.end) }
     }
 
     /// Grows to enclose `other`.
-    pub fn add(&mut self, other: Span) {
+    pub(crate) fn add(&mut self, other: Span) {
         if self.is_empty() {
             *self = other;
         } else if !other.is_empty() {
@@ -54,7 +54,7 @@ impl Span {
     }
 
     /// The parts before, between and after the `gaps`. Some may be empty.
-    pub fn around(self, mut gaps: Vec<Span>) -> Vec<Span> {
+    pub(crate) fn around(self, mut gaps: Vec<Span>) -> Vec<Span> {
         gaps.sort_by_key(|gap| gap.first);
 
         let (mut parts, mut first) = (Vec::new(), 0);
@@ -67,7 +67,7 @@ impl Span {
     }
 
     /// The span that encloses the pages outside `other`.
-    pub fn without(self, other: Span) -> Span {
+    pub(crate) fn without(self, other: Span) -> Span {
         let mut rest = self.intersection(Span { first: 0, end: other.first });
         rest.add(self.intersection(Span { first: other.end, end: u64::MAX }));
         rest

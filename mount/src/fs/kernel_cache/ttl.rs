@@ -66,17 +66,17 @@ pub(super) struct Ttls {
 
 impl Ttls {
     /// `relaxed` is the minimum TTL, which applies even without a lease.
-    pub fn new(relaxed: Duration) -> Self {
+    pub(crate) fn new(relaxed: Duration) -> Self {
         Ttls { relaxed, ..Ttls::default() }
     }
 
     /// Injects a bug for tests: attribute TTLs are derived from leases that were already lost.
-    pub fn inject_bug(&mut self) {
+    pub(crate) fn inject_bug(&mut self) {
         self.lost_leases = Some(BTreeMap::new());
     }
 
     /// Temporarily disables dentry caching in a directory, if the kernel is using it.
-    pub fn on_contention(&mut self, now: Time, directory: InodeId) {
+    pub(crate) fn on_contention(&mut self, now: Time, directory: InodeId) {
         let is_cached = self.expiry(directory).is_some_and(|until| now < until);
         let is_starting =
             self.slow_starts.get(&directory).is_some_and(|&at| now < at + limits::KERNEL_NAMES_TTL);
@@ -92,24 +92,29 @@ impl Ttls {
     }
 
     /// Whether caching requires a lease.
-    pub fn is_strict(&self) -> bool {
+    pub(crate) fn is_strict(&self) -> bool {
         self.relaxed.is_zero()
     }
 
     /// When the directory's last dentry expires, or `None` if the kernel was never given one.
-    pub fn expiry(&self, directory: InodeId) -> Option<Time> {
+    pub(crate) fn expiry(&self, directory: InodeId) -> Option<Time> {
         self.expiries.get(&directory).copied()
     }
 
     /// Called when the kernel evicts an inode, and with it all child dentries.
-    pub fn forget(&mut self, ino: InodeId) {
+    pub(crate) fn forget(&mut self, ino: InodeId) {
         self.expiries.remove(&ino);
         self.contended.remove(&ino);
         self.slow_starts.remove(&ino);
     }
 
     /// The TTL for the attributes in a reply.
-    pub fn attributes(&mut self, now: Time, attributes: &Attributes, leases: &Leases) -> Duration {
+    pub(crate) fn attributes(
+        &mut self,
+        now: Time,
+        attributes: &Attributes,
+        leases: &Leases,
+    ) -> Duration {
         let ino = attributes.ino;
         let mut lease = (leases.attributes)(ino, attributes.version);
         if let Some(lost_leases) = &mut self.lost_leases {
@@ -122,7 +127,7 @@ impl Ttls {
     }
 
     /// The TTL for the dentry in a reply. `ino` is `None` for a negative dentry.
-    pub fn name(
+    pub(crate) fn name(
         &mut self,
         now: Time,
         directory: InodeId,
@@ -151,7 +156,7 @@ impl Ttls {
     }
 
     /// The TTL for each entry of a READDIRPLUS reply. `may_cache` can forbid one.
-    pub fn entries(
+    pub(crate) fn entries(
         &mut self,
         now: Time,
         directory: InodeId,

@@ -18,7 +18,7 @@ const BARRIER_ID_BIT: u64 = 1 << 63;
 
 /// A request that has yet to become client calls.
 #[derive(Debug)]
-pub struct Pending {
+pub(crate) struct Pending {
     pub token: u64,
     pub context: Context,
     pub request: Request,
@@ -29,14 +29,14 @@ pub struct Pending {
 }
 
 impl Pending {
-    pub fn new(token: u64, context: Context, request: Request) -> Self {
+    pub(crate) fn new(token: u64, context: Context, request: Request) -> Self {
         Pending { token, context, request, interrupted: false, undrained: Vec::new() }
     }
 }
 
 /// The work that a barrier holds back.
 #[derive(Debug)]
-pub enum Blocked {
+pub(crate) enum Blocked {
     /// A request that has not started.
     Request(Pending),
     /// The recall of a write delegation. If an exclusive claim takes the delegation's place, the
@@ -54,7 +54,7 @@ pub enum Blocked {
 }
 
 impl Blocked {
-    pub fn request(&self) -> Option<&Request> {
+    pub(crate) fn request(&self) -> Option<&Request> {
         let Blocked::Request(pending) = self else { return None };
         Some(&pending.request)
     }
@@ -62,7 +62,7 @@ impl Blocked {
 
 /// What a barrier waits for in the mount.
 #[derive(Debug)]
-pub enum Awaited {
+pub(crate) enum Awaited {
     /// Until each file's detached writebacks are done, up to this token.
     Detached(Vec<(InodeId, u64)>),
     /// Until this file's claim is released.
@@ -73,7 +73,7 @@ pub enum Awaited {
 }
 
 /// Invalidations for all of a file but the `locked` ranges of pages, on which they would block.
-pub fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInvalidation> {
+pub(crate) fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInvalidation> {
     let (mut parts, mut first) = (Vec::new(), 0);
     for (end, next) in locked.into_iter().chain([(FILE_BYTES_MAX / PAGE_BYTES, 0)]) {
         parts.extend((first < end).then_some(KernelInvalidation::Pages { ino, first, end }));
@@ -84,7 +84,7 @@ pub fn parts_around(ino: InodeId, locked: BTreeSet<(u64, u64)>) -> Vec<KernelInv
 
 /// The active barriers.
 #[derive(Debug, Default)]
-pub struct Barriers {
+pub(crate) struct Barriers {
     /// By barrier ID.
     blocked: BTreeMap<u64, Blocked>,
     /// The barriers that do not wait for the kernel.
@@ -95,13 +95,13 @@ pub struct Barriers {
 
 impl Barriers {
     /// Whether writebacks of this file's mapped pages are rejected.
-    pub fn is_fenced(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_fenced(&self, ino: InodeId) -> bool {
         let mut all = self.blocked.values();
         all.any(|it| matches!(*it, Blocked::StaleWritebacks { ino: fenced } if fenced == ino))
     }
 
     /// Lets the claim that is being requested replace the file's recalled write delegation.
-    pub fn mark_claimed(&mut self, file: InodeId) {
+    pub(crate) fn mark_claimed(&mut self, file: InodeId) {
         for blocked in self.blocked.values_mut() {
             if let Blocked::Recall { ino, is_claimed, .. } = blocked {
                 *is_claimed |= *ino == file;
@@ -110,13 +110,13 @@ impl Barriers {
     }
 
     /// Whether the file's claim replaces its write delegation until a drain is complete.
-    pub fn is_claimed(&self, file: InodeId) -> bool {
+    pub(crate) fn is_claimed(&self, file: InodeId) -> bool {
         let mut all = self.blocked.values();
         all.any(|it| matches!(*it, Blocked::Recall { ino, is_claimed: true, .. } if ino == file))
     }
 
     /// Takes the ID of a recall that the file's claim lets go ahead.
-    pub fn take_claimed_recall(&mut self, file: InodeId) -> Option<u64> {
+    pub(crate) fn take_claimed_recall(&mut self, file: InodeId) -> Option<u64> {
         self.blocked.values_mut().find_map(|blocked| match blocked {
             Blocked::Recall { id, ino, is_claimed: true } if *ino == file => id.take(),
             _ => None,
@@ -124,36 +124,39 @@ impl Barriers {
     }
 
     /// The IDs of the file's delayed recalls.
-    pub fn recalls_of(&self, file: InodeId) -> impl Iterator<Item = u64> {
+    pub(crate) fn recalls_of(&self, file: InodeId) -> impl Iterator<Item = u64> {
         self.blocked.values().filter_map(move |blocked| match *blocked {
             Blocked::Recall { id, ino, .. } if ino == file => id,
             _ => None,
         })
     }
 
-    pub fn is_evicting(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_evicting(&self, ino: InodeId) -> bool {
         self.blocked.values().any(|it| matches!(it, Blocked::Eviction(it) if it.ino == ino))
     }
 
-    pub fn add_awaiting(&mut self, blocked: Blocked, awaited: Awaited) {
+    pub(crate) fn add_awaiting(&mut self, blocked: Blocked, awaited: Awaited) {
         let id = self.add(blocked);
         self.awaiting.insert(id, awaited);
     }
 
     /// The ID of the first matching barrier from [`Barriers::add_awaiting`].
-    pub fn find_awaiting(&self, matches: impl Fn(&Blocked, &Awaited) -> bool) -> Option<u64> {
+    pub(crate) fn find_awaiting(
+        &self,
+        matches: impl Fn(&Blocked, &Awaited) -> bool,
+    ) -> Option<u64> {
         self.awaiting.iter().find(|(id, it)| matches(&self.blocked[id], it)).map(|(id, _)| *id)
     }
 
-    pub fn has_awaiting(&self) -> bool {
+    pub(crate) fn has_awaiting(&self) -> bool {
         !self.awaiting.is_empty()
     }
 
-    pub fn take_awaiting(&mut self, id: u64) -> (Blocked, Awaited) {
+    pub(crate) fn take_awaiting(&mut self, id: u64) -> (Blocked, Awaited) {
         self.take(id).zip(self.awaiting.remove(&id)).expect("the barrier was just found")
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         let deadline = |awaited: &Awaited| match *awaited {
             Awaited::Delegation(_, until) | Awaited::Time(until) => until,
             _ => Time::NEVER,
@@ -162,14 +165,14 @@ impl Barriers {
     }
 
     /// Adds a barrier and returns its ID.
-    pub fn add(&mut self, blocked: Blocked) -> u64 {
+    pub(crate) fn add(&mut self, blocked: Blocked) -> u64 {
         let id = self.next_id();
         self.blocked.insert(id, blocked);
         id
     }
 
     /// The requests that are held back.
-    pub fn requests(&self) -> impl Iterator<Item = &Pending> {
+    pub(crate) fn requests(&self) -> impl Iterator<Item = &Pending> {
         self.blocked.values().filter_map(|blocked| match blocked {
             Blocked::Request(pending) => Some(pending),
             _ => None,
@@ -177,13 +180,13 @@ impl Barriers {
     }
 
     /// Allocates a barrier ID without blocking anything on it.
-    pub fn next_id(&mut self) -> u64 {
+    pub(crate) fn next_id(&mut self) -> u64 {
         self.count += 1;
         BARRIER_ID_BIT | self.count
     }
 
     /// Marks a blocked request as interrupted. Returns `false` if no barrier is holding it.
-    pub fn interrupt(&mut self, token: u64) -> bool {
+    pub(crate) fn interrupt(&mut self, token: u64) -> bool {
         let held = self.blocked.values_mut().find_map(|blocked| match blocked {
             Blocked::Request(pending) if pending.token == token => Some(pending),
             _ => None,
@@ -192,7 +195,7 @@ impl Barriers {
     }
 
     /// Removes the barrier that holds a matching request.
-    pub fn take_request(&mut self, matches: impl Fn(&Pending) -> bool) -> Option<Blocked> {
+    pub(crate) fn take_request(&mut self, matches: impl Fn(&Pending) -> bool) -> Option<Blocked> {
         let mut all = self.blocked.iter();
         let (&id, _) = all.find(|(_, it)| matches!(it, Blocked::Request(it) if matches(it)))?;
 
@@ -200,22 +203,22 @@ impl Barriers {
         self.take(id)
     }
 
-    pub fn get(&self, id: u64) -> Option<&Blocked> {
+    pub(crate) fn get(&self, id: u64) -> Option<&Blocked> {
         self.blocked.get(&id)
     }
 
     /// Whether `id` identifies a barrier rather than a recall.
-    pub fn is_barrier(id: u64) -> bool {
+    pub(crate) fn is_barrier(id: u64) -> bool {
         id & BARRIER_ID_BIT != 0
     }
 
     /// Removes a barrier and returns the work that it held back.
-    pub fn take(&mut self, id: u64) -> Option<Blocked> {
+    pub(crate) fn take(&mut self, id: u64) -> Option<Blocked> {
         self.blocked.remove(&id)
     }
 
     /// Discards the recalls of a lost session. Returns the reads that were waiting for space.
-    pub fn on_session_lost(&mut self) -> Vec<Blocked> {
+    pub(crate) fn on_session_lost(&mut self) -> Vec<Blocked> {
         self.blocked.retain(|_, blocked| !matches!(blocked, Blocked::Recall { .. }));
         self.awaiting.retain(|id, _| self.blocked.contains_key(id));
 

@@ -16,7 +16,7 @@ use dfs_proto::types::{Attributes, FileKind};
 use crate::fs::requests::{CachePolicy, Listing, Reply};
 
 /// Corrects a reply that is about to be sent.
-pub fn cover_stores(
+pub(crate) fn cover_stores(
     reply: &mut Reply,
     policy: &mut CachePolicy,
     may_have_stores: impl Fn(&Attributes) -> bool,

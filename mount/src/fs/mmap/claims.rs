@@ -45,28 +45,28 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.by_file.is_empty()
     }
 
-    pub fn stage(&self, ino: InodeId) -> Option<Stage> {
+    pub(crate) fn stage(&self, ino: InodeId) -> Option<Stage> {
         self.by_file.get(&ino).map(|claim| claim.stage)
     }
 
-    pub fn files(&self) -> Vec<(InodeId, Stage)> {
+    pub(crate) fn files(&self) -> Vec<(InodeId, Stage)> {
         self.by_file.iter().map(|(ino, claim)| (*ino, claim.stage)).collect()
     }
 
-    pub fn file_of(&self, number: u64) -> Option<InodeId> {
+    pub(crate) fn file_of(&self, number: u64) -> Option<InodeId> {
         self.by_file.iter().find(|(_, claim)| claim.number == number).map(|(ino, _)| *ino)
     }
 
     /// The token from which on the file's writebacks wait, unless they are detached.
-    pub fn first_excluded(&self, ino: InodeId) -> u64 {
+    pub(crate) fn first_excluded(&self, ino: InodeId) -> u64 {
         self.by_file.get(&ino).map_or(u64::MAX, |claim| claim.first_excluded)
     }
 
-    pub fn request(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn request(&mut self, now: Time, ino: InodeId) {
         self.last_number += 1;
         let claim = Claim {
             number: self.last_number,
@@ -78,19 +78,19 @@ impl Claims {
         self.by_file.insert(ino, claim);
     }
 
-    pub fn on_writeback(&mut self, now: Time, ino: InodeId, token: u64) {
+    pub(crate) fn on_writeback(&mut self, now: Time, ino: InodeId, token: u64) {
         if let Some(claim) = self.by_file.get_mut(&ino).filter(|it| it.joinable_until <= now) {
             claim.first_excluded = claim.first_excluded.min(token);
         }
     }
 
-    pub fn release(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn release(&mut self, now: Time, ino: InodeId) {
         let claim = self.claim(ino);
         (claim.stage, claim.send_at, claim.first_excluded) = (Stage::Releasing, Some(now), 0);
     }
 
     /// Returns an operation to send, and the number of its claim.
-    pub fn poll(&mut self, now: Time) -> Option<(u64, Op)> {
+    pub(crate) fn poll(&mut self, now: Time) -> Option<(u64, Op)> {
         self.by_file.iter_mut().find_map(|(&ino, claim)| {
             claim.send_at.take_if(|at| *at <= now)?;
             let body = StoreClaim { ino, number: claim.number };
@@ -102,12 +102,12 @@ impl Claims {
         })
     }
 
-    pub fn retry(&mut self, ino: InodeId, at: Time) {
+    pub(crate) fn retry(&mut self, ino: InodeId, at: Time) {
         self.claim(ino).send_at = Some(at);
     }
 
     /// Handles the final answer to a request or a release.
-    pub fn on_answer(&mut self, ino: InodeId, is_success: bool) {
+    pub(crate) fn on_answer(&mut self, ino: InodeId, is_success: bool) {
         let claim = self.claim(ino);
         match claim.stage {
             Stage::Releasing => _ = self.by_file.remove(&ino),
@@ -116,11 +116,11 @@ impl Claims {
         }
     }
 
-    pub fn on_session_lost(&mut self) {
+    pub(crate) fn on_session_lost(&mut self) {
         self.by_file.clear();
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.by_file.values().filter_map(|claim| claim.send_at).min().unwrap_or(Time::NEVER)
     }
 

@@ -34,16 +34,16 @@ pub(crate) struct Diff {
 }
 
 impl Diff {
-    pub fn plain((offset, bytes): (u64, Bytes)) -> Self {
+    pub(crate) fn plain((offset, bytes): (u64, Bytes)) -> Self {
         Diff { offset, bytes, twin: None }
     }
 
-    pub fn range(&self) -> Range<u64> {
+    pub(crate) fn range(&self) -> Range<u64> {
         self.offset..self.offset + self.bytes.len() as u64
     }
 
     /// Splits the range at page boundaries. Yields each part's offset, and its range of `bytes`.
-    pub fn pages(&self) -> impl Iterator<Item = (u64, Range<usize>)> + use<> {
+    pub(crate) fn pages(&self) -> impl Iterator<Item = (u64, Range<usize>)> + use<> {
         let Range { start, end } = self.range();
         (start / PAGE_BYTES..end.div_ceil(PAGE_BYTES)).map(move |page| {
             let from = start.max(page * PAGE_BYTES);
@@ -53,7 +53,10 @@ impl Diff {
 
     /// The ranges of adjacent changed pages. Each has no twin, or lies within one slot. `twin_of`
     /// gets the offset and the new bytes of each page.
-    pub fn changed_pages(&self, twin_of: impl Fn(u64, &[u8]) -> Option<Vec<u8>>) -> Vec<Diff> {
+    pub(crate) fn changed_pages(
+        &self,
+        twin_of: impl Fn(u64, &[u8]) -> Option<Vec<u8>>,
+    ) -> Vec<Diff> {
         let mut ranges: Vec<(Range<usize>, Option<Vec<u8>>)> = Vec::new();
         for (offset, part) in self.pages() {
             let new = &self.bytes[part.clone()];
@@ -76,7 +79,7 @@ impl Diff {
     }
 
     /// Whether `file`, the data from `start` on, has a third value or none in a changed byte.
-    pub fn conflicts_with(&self, start: u64, file: &[u8]) -> bool {
+    pub(crate) fn conflicts_with(&self, start: u64, file: &[u8]) -> bool {
         let Some(twin) = &self.twin else { return false };
         let current = file.get((self.offset - start) as usize..).unwrap_or_default();
 
@@ -85,7 +88,7 @@ impl Diff {
     }
 
     /// The writes to make: plain runs if they are few, and otherwise a merge.
-    pub fn writes(&self) -> Vec<Diff> {
+    pub(crate) fn writes(&self) -> Vec<Diff> {
         if self.twin.is_none() || self.has_more_runs_than(PLAIN_RUNS_MAX) {
             vec![self.clone()]
         } else {
@@ -93,7 +96,7 @@ impl Diff {
         }
     }
 
-    pub fn slice(&self, range: Range<usize>) -> Diff {
+    pub(crate) fn slice(&self, range: Range<usize>) -> Diff {
         Diff {
             offset: self.offset + range.start as u64,
             bytes: self.bytes.slice(range.clone()),
@@ -102,7 +105,7 @@ impl Diff {
     }
 
     /// The runs of changed bytes, without twins.
-    pub fn runs(&self) -> impl Iterator<Item = Diff> {
+    pub(crate) fn runs(&self) -> impl Iterator<Item = Diff> {
         let (new, old) = (&self.bytes[..], self.twin.as_deref());
         let is_changed = move |at: &usize| old.is_none_or(|old| old[*at] != new[*at]);
         let mut end = 0;
@@ -113,12 +116,12 @@ impl Diff {
         })
     }
 
-    pub fn has_more_runs_than(&self, count: usize) -> bool {
+    pub(crate) fn has_more_runs_than(&self, count: usize) -> bool {
         self.twin.is_some() && self.runs().nth(count).is_some()
     }
 
     /// Splits the range at a page boundary, if it contains one.
-    pub fn halves(&self) -> Option<[Diff; 2]> {
+    pub(crate) fn halves(&self) -> Option<[Diff; 2]> {
         let (first, end) = touched(self.offset, self.offset + self.bytes.len() as u64);
         (end - first > 1).then(|| {
             let middle = (first.midpoint(end) * PAGE_BYTES - self.offset) as usize;

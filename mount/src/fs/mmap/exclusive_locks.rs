@@ -20,7 +20,7 @@ pub(crate) struct ExclusiveLocks {
 }
 
 impl ExclusiveLocks {
-    pub fn on_request(&mut self, token: u64, request: &Request) {
+    pub(crate) fn on_request(&mut self, token: u64, request: &Request) {
         match *request {
             Request::SetLock { ino, handle, lock } => {
                 self.requests.insert(token, (ino, handle, lock));
@@ -35,7 +35,7 @@ impl ExclusiveLocks {
         }
     }
 
-    pub fn on_reply(&mut self, token: u64, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, token: u64, reply: &Reply) {
         if let (Some((ino, handle, lock)), Reply::Done) = (self.requests.remove(&token), reply) {
             let owner = owner(lock.kind, lock.key);
             self.unlock(ino, owner, lock.range);
@@ -48,7 +48,7 @@ impl ExclusiveLocks {
     }
 
     /// The file in which the request releases or downgrades an exclusive lock.
-    pub fn released_by(&self, request: &Request) -> Option<InodeId> {
+    pub(crate) fn released_by(&self, request: &Request) -> Option<InodeId> {
         let (ino, owner, range) = match *request {
             Request::SetLock { ino, lock, .. } if lock.mode != Some(LockMode::Exclusive) => {
                 (ino, owner(lock.kind, lock.key), lock.range)

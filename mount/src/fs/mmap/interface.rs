@@ -60,7 +60,7 @@ pub(crate) enum WriteDelegation {
 }
 
 impl WriteDelegation {
-    pub fn is_held(self) -> bool {
+    pub(crate) fn is_held(self) -> bool {
         !matches!(self, WriteDelegation::None | WriteDelegation::Requested)
     }
 }

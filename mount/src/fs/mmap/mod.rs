@@ -97,7 +97,7 @@ pub(crate) struct Mappings {
 }
 
 impl Mappings {
-    pub fn new(config: &Config, uses_mapping: UsesMapping) -> Self {
+    pub(crate) fn new(config: &Config, uses_mapping: UsesMapping) -> Self {
         Mappings {
             twin_budget: config.cache_bytes.max(TWIN_BYTES_MIN),
             space: MappedSpace::new(uses_mapping),
@@ -109,21 +109,21 @@ impl Mappings {
         }
     }
 
-    pub fn set_twin_budget(&mut self, bytes: usize) {
+    pub(crate) fn set_twin_budget(&mut self, bytes: usize) {
         self.twin_budget = bytes;
     }
 
-    pub fn inject_early_evictions(&mut self) {
+    pub(crate) fn inject_early_evictions(&mut self) {
         self.evicts_twins_early = true;
     }
 
     /// What the latest event asks for, in order.
-    pub fn take_actions(&mut self) -> Vec<Action> {
+    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.actions)
     }
 
     /// Whether the request may concern a mapping. Any other need not be reported.
-    pub fn involves(&self, request: &Request) -> bool {
+    pub(crate) fn involves(&self, request: &Request) -> bool {
         let may_have_stores = |ino| {
             self.twins.tracks(ino)
                 || self.writebacks.has_file(ino)
@@ -143,11 +143,11 @@ impl Mappings {
     }
 
     /// Whether the request in flight was reported, so that its reply must be too.
-    pub fn tracks(&self, token: u64) -> bool {
+    pub(crate) fn tracks(&self, token: u64) -> bool {
         self.requests.contains_key(&token)
     }
 
-    pub fn on_call_done(
+    pub(crate) fn on_call_done(
         &mut self,
         facts: &Facts,
         purpose: Purpose,
@@ -161,23 +161,23 @@ impl Mappings {
     }
 
     /// Whether `advance_waits`, `advance_claims` or `advance_writebacks` may have anything to do.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.barriers.has_awaiting() || !self.writebacks.is_empty() || !self.claims.is_empty()
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         let stores = self.writebacks.next_deadline().min(self.claims.next_deadline());
         stores.min(self.barriers.next_deadline()).min(self.space.next_probe())
     }
 
-    pub fn on_deadline(&mut self, facts: &Facts) {
+    pub(crate) fn on_deadline(&mut self, facts: &Facts) {
         self.writebacks.on_deadline(facts.now);
         self.probe_reads(facts.now);
     }
 
     /// Rejects all stores so far. Other mounts may have taken the session's locks and delegations,
     /// possibly hours ago.
-    pub fn on_session_lost(&mut self, facts: &Facts) {
+    pub(crate) fn on_session_lost(&mut self, facts: &Facts) {
         self.sessions_lost += 1;
         self.space.on_session_lost();
         self.claims.on_session_lost();
@@ -194,16 +194,16 @@ impl Mappings {
     }
 
     /// Rejects the file's writebacks until the kernel has dropped its pages.
-    pub fn fence(&mut self, ino: InodeId) {
+    pub(crate) fn fence(&mut self, ino: InodeId) {
         self.drain_first(ino, DrainScope::File, Blocked::StaleWritebacks { ino });
     }
 
     /// Called when the kernel has evicted the inode.
-    pub fn on_forget(&mut self, ino: InodeId) {
+    pub(crate) fn on_forget(&mut self, ino: InodeId) {
         self.twins.forget(ino);
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.twins.check_invariants();
         self.space.check_invariants();
         self.writebacks.check_invariants();
@@ -214,7 +214,7 @@ impl Mappings {
 impl Mappings {
     /// Drops all mappable pages. Later ones get twins, and later unlocks drain their files, because
     /// the write delegations are about to end without a recall.
-    pub fn begin_handover(&mut self, facts: &Facts) {
+    pub(crate) fn begin_handover(&mut self, facts: &Facts) {
         self.twins.forget_closed();
         self.handover_sequence = Some(self.twins.table().last_sequence());
         for ino in self.dirty_files(facts) {
@@ -223,22 +223,22 @@ impl Mappings {
         }
     }
 
-    pub fn cancel_handover(&mut self) {
+    pub(crate) fn cancel_handover(&mut self) {
         self.handover_sequence = None;
     }
 
     /// The twins of the pages that the kernel has read since [`Self::begin_handover`].
-    pub fn twins_for_successor(&self) -> Vec<u8> {
+    pub(crate) fn twins_for_successor(&self) -> Vec<u8> {
         self.twins.table().encode_since(self.handover_sequence.unwrap_or(0))
     }
 
     /// Called when a successor serves the handles.
-    pub fn retire(&mut self) {
+    pub(crate) fn retire(&mut self) {
         (self.twins, self.locks) = Default::default();
     }
 
     /// Takes over the handles that are open for writing, and the twins if there are any.
-    pub fn inherit(
+    pub(crate) fn inherit(
         &mut self,
         handles: impl Iterator<Item = (Handle, InodeId, OpenMode)>,
         twins: &[u8],
@@ -251,29 +251,29 @@ impl Mappings {
 /// What the rest of the mount may know.
 impl Mappings {
     /// The files whose stores may have yet to reach the mount.
-    pub fn dirty_files(&self, facts: &Facts) -> BTreeSet<InodeId> {
+    pub(crate) fn dirty_files(&self, facts: &Facts) -> BTreeSet<InodeId> {
         self.twins.mappable_files().filter(|ino| (facts.file)(*ino).has_pages).collect()
     }
 
-    pub fn twins(&self) -> &Twins {
+    pub(crate) fn twins(&self) -> &Twins {
         &self.twins
     }
 
-    pub fn writebacks(&self) -> &WritebackQueue {
+    pub(crate) fn writebacks(&self) -> &WritebackQueue {
         &self.writebacks
     }
 
-    pub fn barriers(&self) -> &Barriers {
+    pub(crate) fn barriers(&self) -> &Barriers {
         &self.barriers
     }
 
     /// The number of writebacks that have failed.
-    pub fn lost_writebacks(&self) -> u64 {
+    pub(crate) fn lost_writebacks(&self) -> u64 {
         self.space.lost()
     }
 
     /// The file in which the request releases or downgrades an exclusive lock.
-    pub fn unlocked_file(&self, request: &Request) -> Option<InodeId> {
+    pub(crate) fn unlocked_file(&self, request: &Request) -> Option<InodeId> {
         self.locks.released_by(request)
     }
 }

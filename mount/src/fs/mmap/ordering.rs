@@ -24,7 +24,7 @@ use crate::fs::requests::{Reply, Request, WriteKind};
 
 impl Mappings {
     /// Returns the request if it may start now. Otherwise an action starts or answers it.
-    pub fn admit(&mut self, facts: &Facts, mut pending: Pending) -> Option<Pending> {
+    pub(crate) fn admit(&mut self, facts: &Facts, mut pending: Pending) -> Option<Pending> {
         let token = pending.token;
         if let Request::Write { kind: WriteKind::Mapped, .. } = pending.request {
             self.queue_writeback(facts, token, pending.request);
@@ -119,11 +119,11 @@ impl Mappings {
     }
 
     /// An ID for a refresh that another part of the mount waits for.
-    pub fn next_barrier_id(&mut self) -> u64 {
+    pub(crate) fn next_barrier_id(&mut self) -> u64 {
         self.barriers.next_id()
     }
 
-    pub fn on_drained(&mut self, facts: &Facts, id: u64) {
+    pub(crate) fn on_drained(&mut self, facts: &Facts, id: u64) {
         // The barrier is gone if the drain has timed out, or the session has ended.
         let Some(blocked) = self.barriers.take(id) else { return };
 
@@ -135,7 +135,7 @@ impl Mappings {
     }
 
     /// Called when the drain makes no progress. It continues nevertheless.
-    pub fn on_drain_stalled(&mut self, facts: &Facts, id: u64) {
+    pub(crate) fn on_drain_stalled(&mut self, facts: &Facts, id: u64) {
         if !matches!(self.barriers.get(id), Some(Blocked::Request(_))) {
             return;
         }
@@ -150,7 +150,7 @@ impl Mappings {
     }
 
     /// Continues work that has stopped waiting for the kernel.
-    pub fn resume(&mut self, facts: &Facts, mut blocked: Blocked) {
+    pub(crate) fn resume(&mut self, facts: &Facts, mut blocked: Blocked) {
         if let Blocked::Request(pending) = &mut blocked
             && let Some((ino, scope)) = pending.undrained.pop()
         {
@@ -190,7 +190,7 @@ impl Mappings {
     }
 
     /// Continues the work whose wait in the mount is over. Returns whether there was any.
-    pub fn advance_waits(&mut self, facts: &Facts) -> bool {
+    pub(crate) fn advance_waits(&mut self, facts: &Facts) -> bool {
         let mut has_work = false;
         while let Some(id) = self.barriers.find_awaiting(|blocked, awaited| match *awaited {
             Awaited::Time(until) => until <= facts.now,
@@ -283,13 +283,13 @@ impl Mappings {
     }
 
     /// Records a signal for a held request. Returns `false` if the request is not held.
-    pub fn interrupt(&mut self, token: u64) -> bool {
+    pub(crate) fn interrupt(&mut self, token: u64) -> bool {
         self.barriers.interrupt(token)
     }
 
     /// Gives up a held request, and returns whether it has. A close stays, because it must release
     /// its locks, and only after the stores that they protect.
-    pub fn abandon(&mut self, token: u64) -> bool {
+    pub(crate) fn abandon(&mut self, token: u64) -> bool {
         self.barriers.take_request(|it| it.token == token && !it.request.is_close()).is_some()
     }
 

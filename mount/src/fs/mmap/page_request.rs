@@ -9,7 +9,7 @@ use dfs_proto::types::{ByteRange, InodeId};
 use crate::fs::requests::OpenMode;
 
 /// The state of in-flight requests, by token.
-pub type PageRequests = BTreeMap<u64, PageRequest>;
+pub(crate) type PageRequests = BTreeMap<u64, PageRequest>;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct PageRequest {

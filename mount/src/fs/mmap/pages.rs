@@ -37,7 +37,7 @@ const DELEGATION_WAIT_MAX: Duration = Duration::from_secs(1);
 impl Mappings {
     /// Observes which pages a request reads or changes. For a read into pages that other mounts may
     /// have changed, returns what they held before.
-    pub fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         facts: &Facts,
         token: u64,
@@ -71,7 +71,7 @@ impl Mappings {
 
     /// Called for every write that bypasses the page cache, because its file may become mappable
     /// while it is in flight.
-    pub fn on_direct_write(&mut self, handle: Handle) {
+    pub(crate) fn on_direct_write(&mut self, handle: Handle) {
         self.twins.on_direct_write(handle);
     }
 
@@ -102,7 +102,7 @@ impl Mappings {
 
     /// Observes a reply that is about to be sent. Returns the file that may have got new twins, for
     /// [`Self::evict_twins`].
-    pub fn on_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> Option<InodeId> {
+    pub(crate) fn on_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> Option<InodeId> {
         self.locks.on_reply(token, reply);
         let change = self.requests.remove(&token)?.pages;
         if let Some(detached) = self.writebacks.get(token) {
@@ -131,7 +131,7 @@ impl Mappings {
     }
 
     /// Called for a handle whose reply the kernel has never got.
-    pub fn discard_handle(&mut self, handle: Handle) {
+    pub(crate) fn discard_handle(&mut self, handle: Handle) {
         self.twins.on_request(&Request::Release { handle }, |_| false);
     }
 
@@ -184,7 +184,7 @@ impl Mappings {
     }
 
     /// Keeps the twins within their budget.
-    pub fn evict_twins(&mut self, facts: &Facts, ino: InodeId) {
+    pub(crate) fn evict_twins(&mut self, facts: &Facts, ino: InodeId) {
         if self.twins.table().memory() > self.twin_budget / 2 {
             self.twins.forget_closed();
         }
@@ -230,7 +230,7 @@ impl Mappings {
     }
 
     /// Returns whether the recall must wait for stores. If so, [`Action::Recall`] follows.
-    pub fn on_recall(&mut self, facts: &Facts, id: u64, ino: InodeId) -> bool {
+    pub(crate) fn on_recall(&mut self, facts: &Facts, id: u64, ino: InodeId) -> bool {
         // Only the write delegation counts, and only if it is really held. Writebacks without one
         // can wait for another mount's recall, so waiting for them here could deadlock.
         let has_stores = self.may_be_dirty(facts, ino) || self.writebacks.has_detached(ino);
@@ -246,7 +246,7 @@ impl Mappings {
 
     /// Called when the same write has blocked a recall's drain for a while. `buffered` lists the
     /// files whose writes may only be waiting for commits, which no quota delays.
-    pub fn on_deadlock(&mut self, facts: &Facts, id: u64, buffered: &[InodeId]) {
+    pub(crate) fn on_deadlock(&mut self, facts: &Facts, id: u64, buffered: &[InodeId]) {
         let Some(&Blocked::Recall { ino, is_claimed, .. }) = self.barriers.get(id) else { return };
         if buffered.contains(&ino) {
             self.actions.push(Action::WatchDrain { id, ino });

@@ -13,7 +13,7 @@ use crate::fs::requests::Reply;
 
 impl Mappings {
     /// Returns whether the reply must wait. If so, [`Action::Reply`] follows.
-    pub fn holds_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> bool {
+    pub(crate) fn holds_reply(&mut self, facts: &Facts, token: u64, reply: &Reply) -> bool {
         let Some(state) = self.requests.get_mut(&token) else { return false };
         let may_have_holes = |ino| (facts.file)(ino).may_have_holes;
         let hold = self.space.hold_reply(facts.now, (token, state), reply, 0, may_have_holes);
@@ -21,7 +21,7 @@ impl Mappings {
     }
 
     /// Returns the reserved bytes to release, so that a write which is submitted next can use them.
-    pub fn pass_on_space(&mut self, call: &Call) -> u64 {
+    pub(crate) fn pass_on_space(&mut self, call: &Call) -> u64 {
         let Call::Write { ino, at: WriteAt::Offset(offset), ref bytes, .. } = *call else {
             return 0;
         };

@@ -78,7 +78,7 @@ impl Mappings {
     }
 
     /// Takes the steps that are due. Returns whether there were any.
-    pub fn advance_writebacks(&mut self, facts: &Facts) -> bool {
+    pub(crate) fn advance_writebacks(&mut self, facts: &Facts) -> bool {
         let mut has_work = false;
         for ino in self.writebacks.files() {
             // On a slow link, a writeback can outlast the lease. The leader limits this extension.
@@ -159,7 +159,7 @@ impl Mappings {
     }
 
     /// Handles the result of [`Action::Write`]. A failure may have left only `unwritten` parts.
-    pub fn on_written(
+    pub(crate) fn on_written(
         &mut self,
         facts: &Facts,
         token: u64,
@@ -215,12 +215,16 @@ impl Mappings {
     }
 
     /// Called when any of the client's writes progresses.
-    pub fn on_progress(&mut self, now: Time) {
+    pub(crate) fn on_progress(&mut self, now: Time) {
         self.writebacks.on_progress(self.stall_countdown(now));
     }
 
     /// Notices outages, in which programs may exit before their stores are covered.
-    pub fn set_lease_epoch(&mut self, epoch: Option<u64>, is_pinned: impl Fn(InodeId) -> bool) {
+    pub(crate) fn set_lease_epoch(
+        &mut self,
+        epoch: Option<u64>,
+        is_pinned: impl Fn(InodeId) -> bool,
+    ) {
         let uncovered = || self.twins.mappable_files().filter(|ino| !is_pinned(*ino)).collect();
         self.writebacks.set_lease_epoch(epoch, uncovered);
     }
@@ -241,7 +245,7 @@ impl Mappings {
 /// Claims.
 impl Mappings {
     /// Requests and releases claims. Returns whether it has sent anything.
-    pub fn advance_claims(&mut self, facts: &Facts) -> bool {
+    pub(crate) fn advance_claims(&mut self, facts: &Facts) -> bool {
         for ino in self.writebacks.files() {
             let file = (facts.file)(ino);
             let is_unawaited = self.writebacks.has_unawaited(ino) && !file.delegation.is_held();

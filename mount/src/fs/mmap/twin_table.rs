@@ -29,7 +29,7 @@ pub(super) struct Twin {
 
 impl Twin {
     /// The bytes from `start` on, to compare with `new`. Zeroed padding does not count as a change.
-    pub fn to_compare(&self, start: usize, new: &[u8]) -> Vec<u8> {
+    pub(crate) fn to_compare(&self, start: usize, new: &[u8]) -> Vec<u8> {
         let mut twin = self.bytes.get(start..).unwrap_or_default().to_vec();
         twin.resize(new.len(), 0);
         for (at, is_beyond) in self.beyond_size.iter().skip(start).take(new.len()).enumerate() {
@@ -41,7 +41,7 @@ impl Twin {
     }
 
     /// Whether the kernel may have replaced data with zeros.
-    pub fn may_be_zeroed(&self) -> bool {
+    pub(crate) fn may_be_zeroed(&self) -> bool {
         self.bytes.iter().zip(&self.beyond_size).any(|(byte, is_beyond)| *is_beyond && *byte != 0)
     }
 
@@ -63,24 +63,24 @@ pub(super) struct TwinTable {
 }
 
 impl TwinTable {
-    pub fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.memory
     }
 
-    pub fn kept_memory(&self) -> usize {
+    pub(crate) fn kept_memory(&self) -> usize {
         self.kept_memory
     }
 
-    pub fn last_sequence(&self) -> u64 {
+    pub(crate) fn last_sequence(&self) -> u64 {
         self.last_sequence
     }
 
-    pub fn get(&self, key: PageKey) -> Option<&Twin> {
+    pub(crate) fn get(&self, key: PageKey) -> Option<&Twin> {
         self.pages.get(&key)
     }
 
     /// The twins that contain any of these bytes.
-    pub fn range(
+    pub(crate) fn range(
         &self,
         ino: InodeId,
         bytes: Range<u64>,
@@ -89,24 +89,24 @@ impl TwinTable {
         self.pages.range((ino, bytes.start / page)..(ino, bytes.end.div_ceil(page)))
     }
 
-    pub fn keys(&self, ino: InodeId, bytes: Range<u64>) -> Vec<PageKey> {
+    pub(crate) fn keys(&self, ino: InodeId, bytes: Range<u64>) -> Vec<PageKey> {
         self.range(ino, bytes).map(|(key, _)| *key).collect()
     }
 
-    pub fn insert(&mut self, key: PageKey, bytes: &[u8]) {
+    pub(crate) fn insert(&mut self, key: PageKey, bytes: &[u8]) {
         let zeros = &ZEROS[..bytes.len()];
         let bytes = if bytes == zeros { Cow::Borrowed(zeros) } else { Cow::Owned(bytes.to_vec()) };
         self.add(key, Twin { sequence: 0, bytes, beyond_size: Vec::new() });
     }
 
     /// Makes the twin the newest, which cancels its eviction.
-    pub fn renew(&mut self, key: PageKey) {
+    pub(crate) fn renew(&mut self, key: PageKey) {
         if let Some(page) = self.remove(key) {
             self.add(key, page);
         }
     }
 
-    pub fn change(&mut self, key: PageKey, change: impl FnOnce(&mut Twin)) {
+    pub(crate) fn change(&mut self, key: PageKey, change: impl FnOnce(&mut Twin)) {
         let Some(page) = self.pages.get_mut(&key) else { return };
         let before = page.memory();
         change(page);
@@ -117,21 +117,21 @@ impl TwinTable {
         }
     }
 
-    pub fn remove(&mut self, key: PageKey) -> Option<Twin> {
+    pub(crate) fn remove(&mut self, key: PageKey) -> Option<Twin> {
         let page = self.pages.remove(&key)?;
         self.uncount(&page);
         Some(page)
     }
 
     /// Chooses the oldest twin for eviction. It stays in the table until it is removed.
-    pub fn choose_oldest(&mut self) -> Option<PageKey> {
+    pub(crate) fn choose_oldest(&mut self) -> Option<PageKey> {
         let (_, key) = self.kept.pop_first()?;
         self.kept_memory -= self.pages[&key].memory();
         Some(key)
     }
 
     /// Encodes the twins that are newer than `sequence`. Other releases read this format.
-    pub fn encode_since(&self, sequence: u64) -> Vec<u8> {
+    pub(crate) fn encode_since(&self, sequence: u64) -> Vec<u8> {
         let newer = self.pages.iter().filter(|(_, page)| page.sequence > sequence);
         let encoded: Vec<EncodedPage> = newer
             .map(|(key, page)| (*key, page.bytes.to_vec().into(), page.beyond_size.clone()))
@@ -140,7 +140,7 @@ impl TwinTable {
     }
 
     /// Adds the result of [`Self::encode_since`] for some files. Returns whether it was valid.
-    pub fn load(&mut self, encoded: &[u8], is_wanted: impl Fn(InodeId) -> bool) -> bool {
+    pub(crate) fn load(&mut self, encoded: &[u8], is_wanted: impl Fn(InodeId) -> bool) -> bool {
         let Ok(pages) = codec::decode::<Vec<EncodedPage>>(encoded, usize::MAX) else {
             return false;
         };
@@ -151,7 +151,7 @@ impl TwinTable {
         true
     }
 
-    pub fn check_invariants(&self, is_tracked: impl Fn(InodeId) -> bool) {
+    pub(crate) fn check_invariants(&self, is_tracked: impl Fn(InodeId) -> bool) {
         assert!(self.pages.keys().all(|(ino, _)| is_tracked(*ino)));
         assert_eq!(self.memory, self.pages.values().map(Twin::memory).sum::<usize>());
         assert!(self.kept.len() <= self.pages.len());

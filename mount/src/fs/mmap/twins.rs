@@ -63,7 +63,7 @@ pub(crate) struct Eviction {
 
 /// The twins, and the open files that may need them.
 #[derive(Debug, Default)]
-pub struct Twins {
+pub(crate) struct Twins {
     /// The handles that are open for writing.
     writable: BTreeMap<Handle, WritableFile>,
     /// The same handles, by inode.
@@ -83,13 +83,13 @@ pub struct Twins {
 
 impl Twins {
     /// Whether the file is open for writing.
-    pub fn is_writable(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_writable(&self, ino: InodeId) -> bool {
         self.files.contains_key(&ino)
     }
 
     /// Whether the file is open for both reading and writing, as a writable shared mapping
     /// requires.
-    pub fn is_mappable(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_mappable(&self, ino: InodeId) -> bool {
         self.files
             .get(&ino)
             .is_some_and(|handles| handles.iter().any(|handle| self.writable[handle].mode.read))
@@ -102,11 +102,11 @@ impl Twins {
     }
 
     /// The files that are open for both reading and writing.
-    pub fn mappable_files(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn mappable_files(&self) -> impl Iterator<Item = InodeId> {
         self.writable.values().filter(|file| file.mode.read).map(|file| file.ino)
     }
 
-    pub fn is_open_for_writing(&self, handle: Handle) -> bool {
+    pub(crate) fn is_open_for_writing(&self, handle: Handle) -> bool {
         self.writable.contains_key(&handle)
     }
 
@@ -192,7 +192,7 @@ impl Twins {
     }
 
     /// Called when none of the pages without twins can be stored into any more.
-    pub fn on_write_back(&mut self, ino: InodeId) {
+    pub(crate) fn on_write_back(&mut self, ino: InodeId) {
         self.incomplete.remove(&ino);
     }
 
@@ -219,7 +219,7 @@ impl Twins {
 
     /// Observes a kernel request. `has_write_delegation` returns whether the session holds a write
     /// delegation for a file. Pass the result to [`Self::on_reply`].
-    pub fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         request: &Request,
         has_write_delegation: impl Fn(InodeId) -> bool,
@@ -333,7 +333,7 @@ impl Twins {
     }
 
     /// Applies `change` if the request succeeded.
-    pub fn on_reply(&mut self, change: Option<PageChange>, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, change: Option<PageChange>, reply: &Reply) {
         match (change, reply) {
             (Some(PageChange::Opened(ino, mode)), Reply::Opened(handle)) => {
                 self.open(*handle, ino, mode)
@@ -383,7 +383,7 @@ impl Twins {
     }
 
     /// Panics if an invariant is violated.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.table.check_invariants(|ino| self.tracks(ino));
         assert_eq!(self.writable.len(), self.files.values().map(BTreeSet::len).sum::<usize>());
         assert!(self.incomplete.iter().all(|ino| self.is_mappable(*ino)));

@@ -60,7 +60,7 @@ pub(super) enum Custody {
 }
 
 impl State {
-    pub const NEW: State = State::Waiting(Custody::Attached);
+    pub(crate) const NEW: State = State::Waiting(Custody::Attached);
 
     fn custody(self) -> Custody {
         let (State::Waiting(custody) | State::Running(custody)) = self;
@@ -71,7 +71,7 @@ impl State {
         matches!(self, State::Running(_))
     }
 
-    pub fn is_detached(self) -> bool {
+    pub(crate) fn is_detached(self) -> bool {
         self.custody() != Custody::Attached
     }
 }
@@ -133,15 +133,15 @@ pub(crate) struct WritebackQueue {
 }
 
 impl QueuedWriteback {
-    pub fn length(&self) -> u64 {
+    pub(crate) fn length(&self) -> u64 {
         self.bytes.end - self.bytes.start
     }
 
-    pub fn range(&self) -> ByteRange {
+    pub(crate) fn range(&self) -> ByteRange {
         ByteRange { offset: self.bytes.start, length: self.length() }
     }
 
-    pub fn overlaps(&self, bytes: &Range<u64>) -> bool {
+    pub(crate) fn overlaps(&self, bytes: &Range<u64>) -> bool {
         self.bytes.start < bytes.end && bytes.start < self.bytes.end
     }
 }
@@ -170,33 +170,33 @@ impl FileQueue {
 
 /// What the rest of the mount may know.
 impl WritebackQueue {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.index.is_empty()
     }
 
-    pub fn contains(&self, token: u64) -> bool {
+    pub(crate) fn contains(&self, token: u64) -> bool {
         self.index.contains_key(&token)
     }
 
-    pub fn detached_bytes(&self) -> u64 {
+    pub(crate) fn detached_bytes(&self) -> u64 {
         self.detached_bytes
     }
 
-    pub fn has_detached(&self, ino: InodeId) -> bool {
+    pub(crate) fn has_detached(&self, ino: InodeId) -> bool {
         self.detached(ino).next().is_some()
     }
 
-    pub fn files_with_detached(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn files_with_detached(&self) -> impl Iterator<Item = InodeId> {
         self.files.keys().copied().filter(|ino| self.has_detached(*ino))
     }
 
-    pub fn files_with_covered(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn files_with_covered(&self) -> impl Iterator<Item = InodeId> {
         let has_covered =
             |ino| self.detached(ino).any(|(_, it)| it.state.custody() == Custody::Covered);
         self.files.keys().copied().filter(move |ino| has_covered(*ino))
     }
 
-    pub fn is_stalled(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_stalled(&self, ino: InodeId) -> bool {
         self.files.get(&ino).is_some_and(|file| file.stall.is_none())
     }
 }

@@ -27,7 +27,7 @@ pub(super) struct Appends(BTreeMap<InodeId, VecDeque<Append>>);
 
 impl Appends {
     /// Submits an append, or queues it behind earlier ones.
-    pub fn begin(&mut self, calls: &mut CallQueue, ino: InodeId, append: Append) {
+    pub(crate) fn begin(&mut self, calls: &mut CallQueue, ino: InodeId, append: Append) {
         match self.0.get_mut(&ino) {
             Some(waiting) => waiting.push_back(append),
             None => {
@@ -39,7 +39,7 @@ impl Appends {
 
     /// Starts the next append. After a failure, all queued appends fail too: the kernel holds the
     /// inode lock during an append, so the queued appends are the rest of the same write.
-    pub fn on_done(&mut self, calls: &mut CallQueue, ino: InodeId, failure: Option<Status>) {
+    pub(crate) fn on_done(&mut self, calls: &mut CallQueue, ino: InodeId, failure: Option<Status>) {
         let next = self.0.get_mut(&ino).and_then(VecDeque::pop_front);
         match (next, failure) {
             (None, _) => _ = self.0.remove(&ino),

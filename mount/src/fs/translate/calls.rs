@@ -396,7 +396,7 @@ impl Default for CallQueue {
 
 impl CallQueue {
     /// Submits a call. Returns its id.
-    pub fn call(&mut self, continuation: Continuation, call: Call) -> CallId {
+    pub(crate) fn call(&mut self, continuation: Continuation, call: Call) -> CallId {
         self.changes += u64::from(matches!(call, Call::Op(_) | Call::Write { .. }));
         let id = self.next_id;
         self.next_id += 1;
@@ -406,38 +406,38 @@ impl CallQueue {
     }
 
     /// Submits a query and replies with its result.
-    pub fn query(&mut self, token: Token, kind: ReplyKind, query: Query) {
+    pub(crate) fn query(&mut self, token: Token, kind: ReplyKind, query: Query) {
         self.call(Continuation::Reply { token, kind }, Call::Query(query));
     }
 
     /// Submits an operation and replies with its result.
-    pub fn op(&mut self, token: Token, kind: ReplyKind, op: Op) {
+    pub(crate) fn op(&mut self, token: Token, kind: ReplyKind, op: Op) {
         self.call(Continuation::Reply { token, kind }, Call::Op(op));
     }
 
     /// Like [`CallQueue::op`], for an operation on a directory entry. Maps `Stale` to `NotFound`.
-    pub fn entry_op(&mut self, token: Token, kind: ReplyKind, op: Op) {
+    pub(crate) fn entry_op(&mut self, token: Token, kind: ReplyKind, op: Op) {
         self.call(Continuation::EntryOpReply { token, kind }, Call::Op(op));
     }
 
-    pub fn reply(&mut self, token: Token, reply: Reply) {
+    pub(crate) fn reply(&mut self, token: Token, reply: Reply) {
         self.effect(Effect::Reply { token: token.0, reply });
     }
 
-    pub fn effect(&mut self, effect: Effect) {
+    pub(crate) fn effect(&mut self, effect: Effect) {
         self.effects.push_back(effect);
     }
 
-    pub fn poll_effect(&mut self) -> Option<Effect> {
+    pub(crate) fn poll_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
 
-    pub fn is_write_next(&self) -> bool {
+    pub(crate) fn is_write_next(&self) -> bool {
         matches!(self.effects.front(), Some(Effect::Call { call: Call::Write { .. }, .. }))
     }
 
     /// Removes a completed call and returns its continuation.
-    pub fn end(
+    pub(crate) fn end(
         &mut self,
         id: CallId,
         result: &Result<dfs_client::Reply, Status>,
@@ -447,28 +447,28 @@ impl CallQueue {
         Some(continuation)
     }
 
-    pub fn continuation(&self, id: CallId) -> Option<&Continuation> {
+    pub(crate) fn continuation(&self, id: CallId) -> Option<&Continuation> {
         self.continuations.get(&id)
     }
 
     /// The calls that the request waits for.
-    pub fn of_request(&self, token: Token) -> Vec<CallId> {
+    pub(crate) fn of_request(&self, token: Token) -> Vec<CallId> {
         let calls = self.continuations.select(|_, it| it.token() == Some(token));
         calls.map(|(id, _)| *id).collect()
     }
 
     /// Number of calls in flight.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.continuations.len()
     }
 
     /// Called when another mount may have changed something.
-    pub fn on_change(&mut self) {
+    pub(crate) fn on_change(&mut self) {
         self.changes += 1;
     }
 
     /// Number of possible changes so far.
-    pub fn changes(&self) -> u64 {
+    pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
 }

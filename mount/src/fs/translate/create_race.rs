@@ -81,7 +81,7 @@ pub(super) struct StaleRetries(VecDeque<u32>);
 
 impl StaleRetries {
     /// Removes the thread if the request shows that its open has finished.
-    pub fn on_request(&mut self, thread: u32, request: &Request) {
+    pub(crate) fn on_request(&mut self, thread: u32, request: &Request) {
         let may_be_opening = request.may_resolve_path()
             || matches!(request, Request::Open { .. } | Request::Create { .. });
         if !may_be_opening && !self.0.is_empty() {
@@ -90,14 +90,14 @@ impl StaleRetries {
     }
 
     /// Whether the thread may already have used up the kernel's one retry.
-    pub fn has_retried(&self, thread: u32) -> bool {
+    pub(crate) fn has_retried(&self, thread: u32) -> bool {
         // Threads outside our PID namespace all have ID 0 and cannot be tracked. Assume that they
         // have retried, so that the application does not get `ESTALE`.
         thread == 0 || self.0.contains(&thread)
     }
 
     /// Records an `ESTALE` reply to the thread.
-    pub fn add(&mut self, thread: u32) {
+    pub(crate) fn add(&mut self, thread: u32) {
         if !self.has_retried(thread) {
             self.0.truncate(RETRIES_MAX - 1);
             self.0.push_front(thread);

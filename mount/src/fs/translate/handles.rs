@@ -50,7 +50,7 @@ pub(crate) struct Batch {
 
 /// Open handles and lookup counts.
 #[derive(Debug, Default)]
-pub struct Handles {
+pub(crate) struct Handles {
     files: IdMap<Handle, InodeId>,
     streams: BTreeMap<Handle, DirectoryStream>,
     inodes: IdMap<InodeId, OpenInode>,
@@ -61,19 +61,19 @@ pub struct Handles {
 
 impl Handles {
     /// Adds a reference for a pending open. Returns whether the client already has the inode open.
-    pub fn add_ref(&mut self, ino: InodeId) -> bool {
+    pub(crate) fn add_ref(&mut self, ino: InodeId) -> bool {
         let open = self.inodes.entry(ino).or_default();
         open.refs += 1;
         open.is_held
     }
 
     /// Records that the client has opened the inode.
-    pub fn on_held(&mut self, ino: InodeId) {
+    pub(crate) fn on_held(&mut self, ino: InodeId) {
         self.inodes.entry(ino).and_modify(|open| open.is_held = true);
     }
 
     /// Allocates the handle for an open that was registered with [`Handles::add_ref`].
-    pub fn finish_open(&mut self, ino: InodeId) -> Handle {
+    pub(crate) fn finish_open(&mut self, ino: InodeId) -> Handle {
         assert!(self.inodes.contains_key(&ino), "`add_ref` must be called before `finish_open`");
         let handle = self.handle();
         self.files.insert(handle, ino);
@@ -81,14 +81,14 @@ impl Handles {
     }
 
     /// Drops a reference after a close or a failed open. Returns whether it was the last one.
-    pub fn drop_ref(&mut self, ino: InodeId) -> bool {
+    pub(crate) fn drop_ref(&mut self, ino: InodeId) -> bool {
         let open = self.inodes.get_mut(&ino).expect("the inode is referenced");
         open.refs -= 1;
         open.refs == 0 && self.inodes.remove(&ino).is_some()
     }
 
     /// Removes a handle. Returns its inode, which the caller passes to [`Handles::drop_ref`].
-    pub fn close(&mut self, handle: Handle) -> Option<InodeId> {
+    pub(crate) fn close(&mut self, handle: Handle) -> Option<InodeId> {
         self.files.remove(&handle)
     }
 
@@ -116,17 +116,17 @@ impl Handles {
     }
 
     /// Whether the handle is open on that inode.
-    pub fn is_open(&self, handle: Handle, ino: InodeId) -> bool {
+    pub(crate) fn is_open(&self, handle: Handle, ino: InodeId) -> bool {
         self.files.get(&handle) == Some(&ino)
     }
 
     /// Whether the inode is open or being opened.
-    pub fn is_inode_open(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_inode_open(&self, ino: InodeId) -> bool {
         self.inodes.contains_key(&ino)
     }
 
     /// All open files.
-    pub fn files(&self) -> impl Iterator<Item = (Handle, InodeId)> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = (Handle, InodeId)> {
         self.files.iter().map(|(&handle, &ino)| (handle, ino))
     }
 
@@ -138,29 +138,29 @@ impl Handles {
     }
 
     /// Inodes that are open or being opened.
-    pub fn open_inodes(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn open_inodes(&self) -> impl Iterator<Item = InodeId> {
         self.inodes.keys().copied()
     }
 
     /// Opens a directory.
-    pub fn open_stream(&mut self, ino: InodeId) -> Handle {
+    pub(crate) fn open_stream(&mut self, ino: InodeId) -> Handle {
         let handle = self.handle();
         self.streams.insert(handle, DirectoryStream::new(ino));
         handle
     }
 
     /// Closes a directory. Returns its inode, which the caller passes to [`Handles::drop_ref`].
-    pub fn close_stream(&mut self, handle: Handle) -> Option<InodeId> {
+    pub(crate) fn close_stream(&mut self, handle: Handle) -> Option<InodeId> {
         self.streams.remove(&handle).map(|stream| stream.ino)
     }
 
     /// The inode of an open directory.
-    pub fn stream(&self, handle: Handle) -> Option<InodeId> {
+    pub(crate) fn stream(&self, handle: Handle) -> Option<InodeId> {
         self.streams.get(&handle).map(|stream| stream.ino)
     }
 
     /// Drops the batch and the bound, because a rewind must show new entries.
-    pub fn rewind(&mut self, handle: Handle) {
+    pub(crate) fn rewind(&mut self, handle: Handle) {
         if let Some(stream) = self.streams.get_mut(&handle) {
             stream.bound = ListingBound::default();
             stream.batch = None;
@@ -179,7 +179,7 @@ impl Handles {
 
     /// The entries after `offset`, if they are buffered. With `plus` (READDIRPLUS) the reply
     /// includes attributes, so the batch is usable only if nothing has changed since it arrived.
-    pub fn listing(
+    pub(crate) fn listing(
         &self,
         handle: Handle,
         offset: u64,
@@ -208,12 +208,12 @@ impl Handles {
     }
 
     /// Increments the inode's lookup count.
-    pub fn count_lookup(&mut self, ino: InodeId) {
+    pub(crate) fn count_lookup(&mut self, ino: InodeId) {
         *self.lookups.entry(ino).or_default() += 1;
     }
 
     /// Subtracts `count` from the lookup count, and returns whether it reached zero.
-    pub fn forget(&mut self, ino: InodeId, count: u64) -> bool {
+    pub(crate) fn forget(&mut self, ino: InodeId, count: u64) -> bool {
         let Some(lookups) = self.lookups.get_mut(&ino) else { return true };
         *lookups = lookups.saturating_sub(count);
         let gone = *lookups == 0;
@@ -224,17 +224,17 @@ impl Handles {
     }
 
     /// The kernel's lookup count for the inode.
-    pub fn lookups(&self, ino: InodeId) -> u64 {
+    pub(crate) fn lookups(&self, ino: InodeId) -> u64 {
         self.lookups.get(&ino).copied().unwrap_or(0)
     }
 
     /// Number of inodes that the kernel has cached.
-    pub fn inodes_looked_up(&self) -> usize {
+    pub(crate) fn inodes_looked_up(&self) -> usize {
         self.lookups.len()
     }
 
     /// Panics if an invariant is violated. For tests and simulation.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         for ino in self.files.values() {
             assert!(self.inodes.contains_key(ino), "the inode of each handle is referenced");
         }

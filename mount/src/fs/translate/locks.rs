@@ -35,21 +35,21 @@ pub(super) struct HandleLocks {
 
 impl HandleLocks {
     /// Fails if the handle has lost locks or data.
-    pub fn check(&self, handle: Handle) -> Result<(), Status> {
+    pub(crate) fn check(&self, handle: Handle) -> Result<(), Status> {
         if self.fenced.contains_key(&handle) { Err(Status::SessionGone) } else { Ok(()) }
     }
 
     /// The handles that have been used for locking.
-    pub fn handles(&self) -> impl Iterator<Item = Handle> {
+    pub(crate) fn handles(&self) -> impl Iterator<Item = Handle> {
         self.owners.keys().copied()
     }
 
-    pub fn owners(&self, handle: Handle) -> impl Iterator<Item = (LockKind, u64)> {
+    pub(crate) fn owners(&self, handle: Handle) -> impl Iterator<Item = (LockKind, u64)> {
         self.owners.get(&handle).into_iter().flatten().copied()
     }
 
     /// Whether a blocking lock request through the handle is in flight.
-    pub fn is_waiting(&self, calls: &CallQueue, handle: Handle) -> bool {
+    pub(crate) fn is_waiting(&self, calls: &CallQueue, handle: Handle) -> bool {
         self.waiting.values().any(|id| {
             matches!(calls.continuation(*id),
                 Some(Continuation::Lock { acquirer: Some(acquirer), .. })
@@ -58,14 +58,14 @@ impl HandleLocks {
     }
 
     /// Interrupts the request if it is waiting for a lock.
-    pub fn on_interrupt(&self, calls: &mut CallQueue, token: Token) {
+    pub(crate) fn on_interrupt(&self, calls: &mut CallQueue, token: Token) {
         if let Some(&CallId(id)) = self.waiting.get(&token) {
             calls.effect(Effect::Interrupt { id });
         }
     }
 
     /// Makes all waiting requests fail, unless they have just been granted.
-    pub fn fail_waits(&mut self, calls: &mut CallQueue) {
+    pub(crate) fn fail_waits(&mut self, calls: &mut CallQueue) {
         for (&token, &CallId(id)) in &self.waiting {
             if self.failing.insert(token) {
                 calls.effect(Effect::Interrupt { id });
@@ -76,7 +76,7 @@ impl HandleLocks {
     /// Fences handles after the session's locks were lost, and returns the files that had locks.
     /// `held_lock` returns whether an owner held a lock, and `is_writable` whether a handle is
     /// writable.
-    pub fn on_locks_lost(
+    pub(crate) fn on_locks_lost(
         &mut self,
         files: &[(Handle, InodeId)],
         held_lock: impl Fn(InodeId, LockKind, u64) -> bool,
@@ -105,12 +105,12 @@ impl HandleLocks {
     }
 
     /// Fences a handle that has lost locks or uncommitted data.
-    pub fn fence(&mut self, handle: Handle, is_writable: bool) {
+    pub(crate) fn fence(&mut self, handle: Handle, is_writable: bool) {
         self.fenced.insert(handle, is_writable);
     }
 
     /// Acquires or releases a lock.
-    pub fn set(
+    pub(crate) fn set(
         &mut self,
         calls: &mut CallQueue,
         token: Token,
@@ -134,7 +134,7 @@ impl HandleLocks {
     }
 
     /// Called with the result of [`HandleLocks::set`] or [`HandleLocks::flush`].
-    pub fn on_set(
+    pub(crate) fn on_set(
         &mut self,
         calls: &mut CallQueue,
         token: Token,
@@ -153,7 +153,7 @@ impl HandleLocks {
 
     /// Handles FLUSH: releases the fcntl locks of the lock owner `key`, and reports a loss to a
     /// writer that may never call fsync.
-    pub fn flush(
+    pub(crate) fn flush(
         &mut self,
         calls: &mut CallQueue,
         token: Token,
@@ -179,7 +179,7 @@ impl HandleLocks {
     }
 
     /// Handles RELEASE: releases all remaining locks taken through the handle.
-    pub fn release(&mut self, calls: &mut CallQueue, ino: InodeId, handle: Handle) {
+    pub(crate) fn release(&mut self, calls: &mut CallQueue, ino: InodeId, handle: Handle) {
         self.fenced.remove(&handle);
         self.close_errors.remove(&handle);
         for (kind, key) in self.owners.remove(&handle).unwrap_or_default() {

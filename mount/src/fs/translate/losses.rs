@@ -54,13 +54,13 @@ pub(crate) struct Losses {
 
 impl Losses {
     /// Records the loss of a change to the inode's data, attributes or entries.
-    pub fn record(&mut self, ino: InodeId, status: Status) {
+    pub(crate) fn record(&mut self, ino: InodeId, status: Status) {
         self.errors.mark(Mark::Sync(ino), status);
         self.record_except_fsync(ino, status);
     }
 
     /// Like [`Self::record`], for a file whose own fsync Linux will fail.
-    pub fn record_except_fsync(&mut self, ino: InodeId, status: Status) {
+    pub(crate) fn record_except_fsync(&mut self, ino: InodeId, status: Status) {
         self.mark_use(ino, status);
 
         let mut directories = self.directories_of(ino);
@@ -160,7 +160,7 @@ impl Losses {
 
     /// Learns from a reply, or replaces it with the error that its request has to report. Returns
     /// the handle of a replaced reply, which the kernel will never release.
-    pub fn on_reply(
+    pub(crate) fn on_reply(
         &mut self,
         token: Token,
         reply: &mut Reply,
@@ -202,7 +202,7 @@ impl Losses {
         None
     }
 
-    pub fn on_found(&mut self, entry: Entry, found: &Attributes) {
+    pub(crate) fn on_found(&mut self, entry: Entry, found: &Attributes) {
         // Another mount may have moved it. A file could instead be back where a lost rename began.
         if found.kind == FileKind::Directory && self.parents.named_link(found.ino).is_some() {
             self.carry_error(Link { ino: found.ino, entry, is_directory: true }, None);

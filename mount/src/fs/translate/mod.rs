@@ -10,7 +10,7 @@
 mod appends;
 mod calls;
 mod create_race;
-pub mod handles;
+pub(crate) mod handles;
 mod inheritance;
 mod locks;
 mod losses;

@@ -37,16 +37,16 @@ pub(super) struct Opens {
 }
 
 impl Opens {
-    pub fn new(may_open: MayOpen) -> Self {
+    pub(crate) fn new(may_open: MayOpen) -> Self {
         Opens { may_open, ..Opens::default() }
     }
 
     /// See [`StaleRetries::on_request`].
-    pub fn on_request(&mut self, thread: u32, request: &Request) {
+    pub(crate) fn on_request(&mut self, thread: u32, request: &Request) {
         self.stale_retries.on_request(thread, request);
     }
 
-    pub fn open(
+    pub(crate) fn open(
         &mut self,
         calls: &mut CallQueue,
         set_id: &SetIdBits,
@@ -69,7 +69,7 @@ impl Opens {
     }
 
     /// Continues an open once the cluster has confirmed that the file has left its snapshot.
-    pub fn on_writable(
+    pub(crate) fn on_writable(
         &mut self,
         calls: &mut CallQueue,
         set_id: &SetIdBits,
@@ -94,7 +94,7 @@ impl Opens {
     }
 
     /// Handles the result of the client's open call.
-    pub fn on_opened(
+    pub(crate) fn on_opened(
         &mut self,
         calls: &mut CallQueue,
         set_id: &SetIdBits,
@@ -110,7 +110,7 @@ impl Opens {
 
     /// Opens a directory without waiting for the open reference. That is safe because the cluster
     /// keeps a removed directory for a short while.
-    pub fn open_directory(&mut self, calls: &mut CallQueue, token: Token, ino: InodeId) {
+    pub(crate) fn open_directory(&mut self, calls: &mut CallQueue, token: Token, ino: InodeId) {
         calls.reply(token, Reply::Opened(self.handles.open_stream(ino)));
         if !self.handles.add_ref(ino) {
             self.handles.on_held(ino);
@@ -141,7 +141,7 @@ impl Opens {
     }
 
     /// Handles the result of the `O_TRUNC` truncation.
-    pub fn on_truncated(
+    pub(crate) fn on_truncated(
         &mut self,
         calls: &mut CallQueue,
         ino: InodeId,
@@ -173,19 +173,24 @@ impl Opens {
     }
 
     /// Drops a reference after a close or a failed open.
-    pub fn drop_ref(&mut self, calls: &mut CallQueue, ino: InodeId) {
+    pub(crate) fn drop_ref(&mut self, calls: &mut CallQueue, ino: InodeId) {
         if self.handles.drop_ref(ino) {
             calls.call(Continuation::Background, Call::Close { ino });
         }
     }
 
-    pub fn create(&mut self, calls: &mut CallQueue, token: Token, creation: Box<PendingCreate>) {
+    pub(crate) fn create(
+        &mut self,
+        calls: &mut CallQueue,
+        token: Token,
+        creation: Box<PendingCreate>,
+    ) {
         let op = creation.op.clone();
         calls.call(Continuation::Create { token, creation }, Call::Op(op));
     }
 
     /// Handles the result of a create, which may have found an existing file.
-    pub fn on_created(
+    pub(crate) fn on_created(
         &mut self,
         calls: &mut CallQueue,
         set_id: &SetIdBits,
@@ -233,7 +238,7 @@ impl Opens {
     }
 
     /// Called with the access ACL of the existing file.
-    pub fn on_acl(
+    pub(crate) fn on_acl(
         &mut self,
         calls: &mut CallQueue,
         set_id: &SetIdBits,
@@ -290,7 +295,7 @@ impl Opens {
     }
 
     /// Called with the attributes of the directory that contains the existing file.
-    pub fn on_directory(
+    pub(crate) fn on_directory(
         &mut self,
         calls: &mut CallQueue,
         set_id: &SetIdBits,
@@ -345,12 +350,17 @@ impl Opens {
     }
 
     /// Called when a thread receives `ESTALE` for an inode that it had looked up.
-    pub fn on_stale(&mut self, thread: u32) {
+    pub(crate) fn on_stale(&mut self, thread: u32) {
         self.stale_retries.add(thread);
     }
 
     /// Handles a failed open, for example of a deleted file or after a timeout.
-    pub fn on_open_failed(&mut self, calls: &mut CallQueue, open: PendingOpen, status: Status) {
+    pub(crate) fn on_open_failed(
+        &mut self,
+        calls: &mut CallQueue,
+        open: PendingOpen,
+        status: Status,
+    ) {
         match open.creation {
             // The existing file was deleted, so retry the create.
             Some(mut creation) if status == Status::Stale => {

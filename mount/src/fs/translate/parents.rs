@@ -37,7 +37,7 @@ pub(crate) struct Parents {
 }
 
 impl Parents {
-    pub fn links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
+    pub(crate) fn links_of(&self, ino: InodeId) -> impl Iterator<Item = Link> {
         let inode = self.inodes.get(&ino);
         let further = inode.filter(|it| it.has_further_links).map(|_| self.further_links_of(ino));
         inode.map(|inode| inode.link).into_iter().chain(further.into_iter().flatten())
@@ -47,12 +47,12 @@ impl Parents {
         self.further_links.range(first_link(ino)..).copied().take_while(move |link| link.ino == ino)
     }
 
-    pub fn inode_at(&self, entry: Entry) -> Option<InodeId> {
+    pub(crate) fn inode_at(&self, entry: Entry) -> Option<InodeId> {
         self.by_entry.get(&entry).copied()
     }
 
     /// Whether the kernel has found the inode below the directory, or by an unknown path.
-    pub fn may_be_below(&self, ino: InodeId, directory: InodeId) -> bool {
+    pub(crate) fn may_be_below(&self, ino: InodeId, directory: InodeId) -> bool {
         let (mut unvisited, mut visited) = (vec![ino], BTreeSet::from([ROOT]));
         while let Some(next) = unvisited.pop() {
             if next == directory || self.named_link(next).is_none() {
@@ -65,12 +65,12 @@ impl Parents {
     }
 
     /// A link of the inode, unless it is only [presumed](Self::on_directory_used).
-    pub fn named_link(&self, ino: InodeId) -> Option<Link> {
+    pub(crate) fn named_link(&self, ino: InodeId) -> Option<Link> {
         self.links_of(ino).find(|link| link.entry.name_hash != 0)
     }
 
     /// The directory, the root, and those between them as far as they are known.
-    pub fn path_to_root(&self, mut directory: InodeId) -> BTreeSet<InodeId> {
+    pub(crate) fn path_to_root(&self, mut directory: InodeId) -> BTreeSet<InodeId> {
         // Outdated links can form a cycle.
         let mut path = BTreeSet::from([ROOT]);
         while path.insert(directory) {
@@ -79,16 +79,16 @@ impl Parents {
         path
     }
 
-    pub fn is_directory(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_directory(&self, ino: InodeId) -> bool {
         ino == ROOT || self.links_of(ino).any(|link| link.is_directory)
     }
 
-    pub fn directories(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn directories(&self) -> impl Iterator<Item = InodeId> {
         self.inodes.select(|_, inode| inode.link.is_directory).map(|(ino, _)| *ino)
     }
 
     /// Records the result of a lookup, listing or creation. Returns whether the link is new.
-    pub fn on_found(&mut self, entry: Entry, found: &Attributes) -> bool {
+    pub(crate) fn on_found(&mut self, entry: Entry, found: &Attributes) -> bool {
         let ino = found.ino;
         if self.by_entry.get(&entry) == Some(&ino) {
             return false;
@@ -107,20 +107,20 @@ impl Parents {
 
     /// Records that the inode is a directory. The kernel may have looked it up through an earlier
     /// process, in which case only the root is known to be above it.
-    pub fn on_directory_used(&mut self, ino: InodeId) {
+    pub(crate) fn on_directory_used(&mut self, ino: InodeId) {
         if !self.is_directory(ino) {
             let entry = Entry { directory: ROOT, name_hash: 0 };
             self.add(Link { ino, entry, is_directory: true });
         }
     }
 
-    pub fn insert(&mut self, link: Link) {
+    pub(crate) fn insert(&mut self, link: Link) {
         self.add(link);
         self.by_entry.insert(link.entry, link.ino);
     }
 
     /// Removes the link of an entry that is being renamed.
-    pub fn take(&mut self, entry: Entry) -> Option<Link> {
+    pub(crate) fn take(&mut self, entry: Entry) -> Option<Link> {
         let ino = self.by_entry.remove(&entry)?;
         let link = self.links_of(ino).find(|link| link.entry == entry)?;
         self.remove(link);
@@ -128,7 +128,7 @@ impl Parents {
     }
 
     /// Drops the links of an inode that the kernel has forgotten, once they are not needed.
-    pub fn forget(&mut self, ino: InodeId, is_needed: impl Fn(InodeId) -> bool) {
+    pub(crate) fn forget(&mut self, ino: InodeId, is_needed: impl Fn(InodeId) -> bool) {
         if is_needed(ino) || self.children.contains_key(&ino) {
             self.forgotten.insert(ino);
         } else {
@@ -156,7 +156,7 @@ impl Parents {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert_eq!(self.children.values().sum::<usize>(), self.len());
         assert!(self.further_links.iter().all(|link| self.inodes[&link.ino].has_further_links));
         for (entry, ino) in &*self.by_entry {

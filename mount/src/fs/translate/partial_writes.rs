@@ -70,19 +70,19 @@ pub(super) struct PartialWrites {
 }
 
 impl PartialWrites {
-    pub fn begin(&mut self, calls: &mut CallQueue, token: Token, writeback: Writeback) {
+    pub(crate) fn begin(&mut self, calls: &mut CallQueue, token: Token, writeback: Writeback) {
         let (in_flight, conflicts) = Default::default();
         self.running.insert(token, Progress { writeback, in_flight, conflicts, failed: None });
         self.advance(calls, token);
     }
 
     /// The twin of a call that is a merge.
-    pub fn twin(&self, id: CallId) -> Option<Bytes> {
+    pub(crate) fn twin(&self, id: CallId) -> Option<Bytes> {
         self.running.values().find_map(|progress| progress.in_flight.get(&id))?.twin.clone()
     }
 
     /// Handles the result of writing one range.
-    pub fn on_part(
+    pub(crate) fn on_part(
         &mut self,
         calls: &mut CallQueue,
         token: Token,

@@ -37,7 +37,7 @@ pub(crate) struct PendingErrors {
 }
 
 impl PendingErrors {
-    pub fn mark(&mut self, mark: Mark, status: Status) {
+    pub(crate) fn mark(&mut self, mark: Mark, status: Status) {
         self.has_ever_lost = true;
         self.changed.extend([Key::History, mark.key()]);
         if let Mark::Sync(ino) = mark {
@@ -65,7 +65,7 @@ impl PendingErrors {
 
     /// Extends the inode's fsync error to directories that are newly above it. That ends once such
     /// a directory has reported it, because the inode itself may never be synced.
-    pub fn carry(&mut self, ino: InodeId, status: Status, directories: Vec<InodeId>) {
+    pub(crate) fn carry(&mut self, ino: InodeId, status: Status, directories: Vec<InodeId>) {
         let mut earlier = self.carried.get(&ino).into_iter().flatten();
         let is_reported = earlier.any(|directory| !self.has(Mark::Sync(*directory)));
         if is_reported || directories.is_empty() {
@@ -79,7 +79,7 @@ impl PendingErrors {
         self.carried.insert(ino, directories);
     }
 
-    pub fn mark_all_directories(&mut self, status: Status) {
+    pub(crate) fn mark_all_directories(&mut self, status: Status) {
         self.has_ever_lost = true;
         self.unplaced = Some(status);
         self.exempt.clear();
@@ -87,7 +87,7 @@ impl PendingErrors {
     }
 
     /// Limits a loss in an unknown directory to these candidates.
-    pub fn narrow_to(&mut self, directories: impl Iterator<Item = InodeId>) {
+    pub(crate) fn narrow_to(&mut self, directories: impl Iterator<Item = InodeId>) {
         let Some(status) = self.unplaced.take() else { return };
 
         self.changed.insert(Key::UNPLACED);
@@ -98,44 +98,44 @@ impl PendingErrors {
         }
     }
 
-    pub fn mark_handle(&mut self, handle: Handle, status: Status) {
+    pub(crate) fn mark_handle(&mut self, handle: Handle, status: Status) {
         self.handles.insert(handle, status);
         self.changed.insert(Key::Handle(handle));
     }
 
-    pub fn take_handle(&mut self, handle: Handle) -> Option<Status> {
+    pub(crate) fn take_handle(&mut self, handle: Handle) -> Option<Status> {
         let status = self.handles.remove(&handle)?;
         self.changed.insert(Key::Handle(handle));
         Some(status)
     }
 
-    pub fn has_handle(&self, handle: Handle) -> bool {
+    pub(crate) fn has_handle(&self, handle: Handle) -> bool {
         self.handles.contains_key(&handle)
     }
 
-    pub fn has(&self, mark: Mark) -> bool {
+    pub(crate) fn has(&self, mark: Mark) -> bool {
         self.marks.contains_key(&mark) || self.uses.contains_key(&mark)
     }
 
-    pub fn take(&mut self, mark: Mark) -> Option<Status> {
+    pub(crate) fn take(&mut self, mark: Mark) -> Option<Status> {
         let status = self.table_of(mark).remove(&mark)?;
         self.changed.insert(mark.key());
         Some(status)
     }
 
     /// The error for the inode's next fsync.
-    pub fn sync_error(&self, ino: InodeId, is_directory: bool) -> Option<Status> {
+    pub(crate) fn sync_error(&self, ino: InodeId, is_directory: bool) -> Option<Status> {
         self.marks.get(&Mark::Sync(ino)).copied().or(self.presumed_error(ino, is_directory))
     }
 
-    pub fn take_sync_error(&mut self, ino: InodeId, is_directory: bool) -> Option<Status> {
+    pub(crate) fn take_sync_error(&mut self, ino: InodeId, is_directory: bool) -> Option<Status> {
         let presumed = self.presumed_error(ino, is_directory);
         self.exempt(ino, is_directory);
         self.take(Mark::Sync(ino)).or(presumed)
     }
 
     /// Stops presuming that the inode has lost something.
-    pub fn exempt(&mut self, ino: InodeId, is_directory: bool) {
+    pub(crate) fn exempt(&mut self, ino: InodeId, is_directory: bool) {
         if self.presumed_error(ino, is_directory).is_none() {
             return;
         }
@@ -148,27 +148,27 @@ impl PendingErrors {
 
     /// A directory with [`Mark::Ancestors`]. The newest comes first, because it tends to be below
     /// the others.
-    pub fn next_untraced(&self) -> Option<InodeId> {
+    pub(crate) fn next_untraced(&self) -> Option<InodeId> {
         match self.marks.last_key_value()? {
             (Mark::Ancestors(ino), _) => Some(*ino),
             _ => None,
         }
     }
 
-    pub fn has_ever_lost(&self) -> bool {
+    pub(crate) fn has_ever_lost(&self) -> bool {
         self.has_ever_lost
     }
 
-    pub fn pop_changed(&mut self) -> Option<Key> {
+    pub(crate) fn pop_changed(&mut self) -> Option<Key> {
         self.changed.pop_first()
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = Key> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = Key> {
         self.marks.keys().chain(self.uses.keys()).map(|mark| mark.key())
     }
 
     /// The record that the ledger should have.
-    pub fn describe(&self, key: Key) -> Option<Record> {
+    pub(crate) fn describe(&self, key: Key) -> Option<Record> {
         let marked = |mark| self.has(mark).then_some(Record::Mark(mark));
         match key {
             Key::Inode(ino) => marked(Mark::Sync(ino)),
@@ -182,7 +182,7 @@ impl PendingErrors {
     }
 
     /// Takes over what the previous process has recorded.
-    pub fn inherit(&mut self, record: Record) {
+    pub(crate) fn inherit(&mut self, record: Record) {
         match record {
             Record::Mark(mark) => self.mark(mark, SOME_LOSS),
             Record::Handle(open) if open.has_error => self.mark_handle(open.handle, SOME_LOSS),
@@ -203,7 +203,7 @@ impl PendingErrors {
     }
 
     /// The cause of a loss that no fsync of the root has reported.
-    pub fn at_root(&self) -> Option<Status> {
+    pub(crate) fn at_root(&self) -> Option<Status> {
         self.sync_error(ROOT, true)
     }
 

@@ -23,7 +23,7 @@ use super::replies::ReplyKind;
 pub(super) struct SnapshotInodes(BTreeSet<InodeId>);
 
 impl SnapshotInodes {
-    pub fn record(&mut self, found: &Attributes) {
+    pub(crate) fn record(&mut self, found: &Attributes) {
         if found.xattrs.has(XattrFlags::IN_SNAPSHOT) {
             self.0.insert(found.ino);
         } else {
@@ -31,23 +31,23 @@ impl SnapshotInodes {
         }
     }
 
-    pub fn forget(&mut self, ino: InodeId) {
+    pub(crate) fn forget(&mut self, ino: InodeId) {
         self.0.remove(&ino);
     }
 
-    pub fn may_contain(&self, ino: InodeId) -> bool {
+    pub(crate) fn may_contain(&self, ino: InodeId) -> bool {
         self.0.contains(&ino)
     }
 
     /// How to reply to a rename between these directories.
-    pub fn rename_reply(&self, from: InodeId, to: InodeId) -> ReplyKind {
+    pub(crate) fn rename_reply(&self, from: InodeId, to: InodeId) -> ReplyKind {
         let crosses = self.may_contain(from) != self.may_contain(to);
         if crosses { ReplyKind::CrossSnapshotRename } else { ReplyKind::Done }
     }
 
     /// How to reply to a link. Only a link out of a snapshot gets `EXDEV`. A link into a snapshot
     /// gets `EROFS`, because Linux checks for a read-only destination first.
-    pub fn link_reply(&self, ino: InodeId, directory: InodeId) -> ReplyKind {
+    pub(crate) fn link_reply(&self, ino: InodeId, directory: InodeId) -> ReplyKind {
         let crosses = self.may_contain(ino) && !self.may_contain(directory);
         if crosses { ReplyKind::CrossSnapshotLink } else { ReplyKind::Entry }
     }

@@ -38,13 +38,13 @@ enum Step {
 }
 
 impl ReadableCheck {
-    pub fn new(source: InodeId, read_only_roots: Vec<Vec<Name>>) -> Self {
+    pub(crate) fn new(source: InodeId, read_only_roots: Vec<Vec<Name>>) -> Self {
         let step = if read_only_roots.is_empty() { Step::Passed } else { Step::FindRoot };
         ReadableCheck { source, paths: read_only_roots, roots: Vec::new(), step }
     }
 
     /// `None` once the check has passed.
-    pub fn next_call(&mut self) -> Option<Call> {
+    pub(crate) fn next_call(&mut self) -> Option<Call> {
         Some(match self.step {
             Step::FindRoot => Call::Query(Query::Find(self.paths.pop()?)),
             Step::FindParent { ino, .. } => Call::Query(Query::Attributes { ino }),
@@ -54,7 +54,7 @@ impl ReadableCheck {
         })
     }
 
-    pub fn on_result(&mut self, result: Result<Reply, Status>) -> Result<(), Status> {
+    pub(crate) fn on_result(&mut self, result: Result<Reply, Status>) -> Result<(), Status> {
         self.step = match (self.step, result) {
             // The mount table has an outdated path, so that mount may show anything.
             (Step::FindRoot, Err(Status::NotFound | Status::NotDirectory)) => Step::Measure,

@@ -39,7 +39,7 @@ pub(super) struct RenameGuard {
 }
 
 impl RenameGuard {
-    pub fn begin_rename(
+    pub(crate) fn begin_rename(
         &mut self,
         token: Token,
         names: [&[u8]; 2],
@@ -59,7 +59,7 @@ impl RenameGuard {
     }
 
     /// Returns whether the removal can rely on these paths until its reply.
-    pub fn begin_removal(&mut self, token: Token, above_mount_points: &[Vec<Name>]) -> bool {
+    pub(crate) fn begin_removal(&mut self, token: Token, above_mount_points: &[Vec<Name>]) -> bool {
         let names = above_mount_points.iter().flatten();
         let guarded = BTreeSet::from_iter(names.map(|name| NameHash::of(name.as_bytes())));
 
@@ -71,7 +71,7 @@ impl RenameGuard {
         true
     }
 
-    pub fn on_reply(&mut self, token: Token) {
+    pub(crate) fn on_reply(&mut self, token: Token) {
         self.removals.remove(&token);
         self.renames.remove(&token);
     }

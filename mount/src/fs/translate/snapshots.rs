@@ -52,7 +52,7 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    pub fn new(name: Option<Name>, was_mounted_read_only: bool) -> Self {
+    pub(crate) fn new(name: Option<Name>, was_mounted_read_only: bool) -> Self {
         Snapshots { name, was_mounted_read_only, ..Snapshots::default() }
     }
 
@@ -64,24 +64,24 @@ impl Snapshots {
     }
 
     /// Records a looked-up inode if it is a snapshot directory.
-    pub fn record(&mut self, found: &Attributes) {
+    pub(crate) fn record(&mut self, found: &Attributes) {
         if is_snapshot_directory(found) {
             self.snapdir_parents.insert(found.ino, found.parent);
         }
     }
 
     /// The directory whose snapshots `ino` holds, if it is a snapshot directory.
-    pub fn directory_of(&self, ino: InodeId) -> Option<InodeId> {
+    pub(crate) fn directory_of(&self, ino: InodeId) -> Option<InodeId> {
         self.snapdir_parents.get(&ino).copied()
     }
 
     /// Called when the kernel evicts the inode.
-    pub fn forget(&mut self, ino: InodeId) {
+    pub(crate) fn forget(&mut self, ino: InodeId) {
         self.snapdir_parents.remove(&ino);
     }
 
     /// Starts a snapshot directory lookup, or returns `false` if `name` is not the `snapdir=` name.
-    pub fn look_up(
+    pub(crate) fn look_up(
         &self,
         calls: &mut CallQueue,
         token: Token,
@@ -101,7 +101,7 @@ impl Snapshots {
 
     /// The operation for a `mkdir` in a snapshot directory: a fork (copy-on-write clone) of that
     /// directory's parent. `None` for any other create.
-    pub fn fork_op(
+    pub(crate) fn fork_op(
         &self,
         parent: InodeId,
         name: &Name,
@@ -113,7 +113,7 @@ impl Snapshots {
     }
 
     /// The recursive removal for an `rmdir` in a snapshot directory. `None` elsewhere.
-    pub fn remove_op(&self, parent: InodeId, name: &Name, context: Context) -> Option<Op> {
+    pub(crate) fn remove_op(&self, parent: InodeId, name: &Name, context: Context) -> Option<Op> {
         self.snapdir_parents.get(&parent)?;
         let name = name.clone();
         let required_owner = required_owner(context);
@@ -121,12 +121,12 @@ impl Snapshots {
     }
 
     /// Whether owners can create a snapshot directory just by looking it up.
-    pub fn are_offered_everywhere(&self) -> bool {
+    pub(crate) fn are_offered_everywhere(&self) -> bool {
         self.name.is_some()
     }
 
     /// The entry that `rename` moves out of a snapshot directory, if any.
-    pub fn promoted_by(&self, rename: &Op) -> Option<(InodeId, Name)> {
+    pub(crate) fn promoted_by(&self, rename: &Op) -> Option<(InodeId, Name)> {
         let Op::Rename { from_parent, from_name, to_parent, to_name, mode } = rename else {
             return None;
         };
@@ -143,7 +143,7 @@ impl Snapshots {
     /// none is needed. `owner` must own every file in the snapshot, or the rename would create a
     /// directory that the user cannot remove. The check is not atomic with the rename, but winning
     /// that race harms only the user who does it.
-    pub fn begin_promotion(
+    pub(crate) fn begin_promotion(
         &self,
         calls: &mut CallQueue,
         token: Token,

@@ -94,7 +94,7 @@ pub(super) struct Subtrees {
 
 impl Subtrees {
     /// Handles a request, or returns `false` if it has its ordinary meaning.
-    pub fn handle(
+    pub(crate) fn handle(
         &mut self,
         calls: &mut CallQueue,
         snapshots: &Snapshots,
@@ -159,12 +159,12 @@ impl Subtrees {
     }
 
     /// Whether the caller is known to be able to remove mounts and marks.
-    pub fn is_administrator(&self, context: Context) -> bool {
+    pub(crate) fn is_administrator(&self, context: Context) -> bool {
         check_is_named(context).is_ok() && (self.identify.controls_quotas)(&context)
     }
 
     /// The caller's user, unless it is known to be privileged.
-    pub fn required_owner(&self, context: Context) -> Option<u32> {
+    pub(crate) fn required_owner(&self, context: Context) -> Option<u32> {
         let is_privileged = self.caller(context).is_ok_and(|caller| caller.is_privileged);
         (!is_privileged).then_some(context.uid)
     }
@@ -174,7 +174,7 @@ impl Subtrees {
         (self.identify.caller)(&context).ok_or(UNKNOWN_CALLER)
     }
 
-    pub fn begin(
+    pub(crate) fn begin(
         &mut self,
         calls: &mut CallQueue,
         snapshots: &Snapshots,
@@ -234,7 +234,7 @@ impl Subtrees {
 
     /// Takes the snapshot for a `mkdir` that was not announced. Since root in a container can
     /// create a snapshot directory, these must count against its quota too.
-    pub fn snapshot(&self, calls: &mut CallQueue, token: Token, context: Context, op: Op) {
+    pub(crate) fn snapshot(&self, calls: &mut CallQueue, token: Token, context: Context, op: Op) {
         match &op {
             Op::Fork(fork) if context.uid == 0 && !(self.identify.controls_quotas)(&context) => {
                 let charged =
@@ -247,7 +247,7 @@ impl Subtrees {
     }
 
     /// Continues with the result of a call. Returns the new entry, if that is to be the reply.
-    pub fn on_step(
+    pub(crate) fn on_step(
         &mut self,
         calls: &mut CallQueue,
         mut call: Box<SubtreeCall>,

@@ -17,7 +17,7 @@ use super::store::Store;
 
 impl Store {
     /// Loads the records of these chunks into the CPU cache.
-    pub fn prefetch_chunks(&self, hashes: &[ChunkHash]) {
+    pub(crate) fn prefetch_chunks(&self, hashes: &[ChunkHash]) {
         self.chunks.prefetch(hashes);
         let chunks: Vec<_> = hashes.iter().filter_map(|hash| self.chunks.get(hash)).collect();
         chunks.into_iter().for_each(|chunk| _ = black_box(chunk.holders.first().copied()));
@@ -26,7 +26,7 @@ impl Store {
     /// Freezes `files` in order until one cannot be packed, appends them to the frozen `directory`,
     /// and returns how many it froze. Inode numbers and readdir cookies count up from `first`.
     /// `on_added` receives each inode, and the chunk to which the caller must add a reference.
-    pub fn put_packed(
+    pub(crate) fn put_packed(
         &mut self,
         directory: InodeId,
         first: Entry,

@@ -8,7 +8,7 @@ use super::record::{Key, Record};
 const RECORD_OVERHEAD_BYTES: u64 = 256;
 
 #[derive(Debug, Default)]
-pub struct Capture {
+pub(crate) struct Capture {
     /// Records up to this key have been sent.
     pub(super) sent: Option<Key>,
     /// The old state of later records that have changed since the snapshot began. `None` for a

@@ -23,7 +23,7 @@ const BUCKET_MAX: usize = 64;
 
 /// A map from chunk hash to `T` that iterates in hash order.
 #[derive(Debug)]
-pub struct ChunkMap<T> {
+pub(crate) struct ChunkMap<T> {
     /// Sorted buckets, indexed by the bit-reversed hash prefix.
     buckets: Vec<Vec<(ChunkHash, T)>>,
     /// Items whose bucket was full.
@@ -44,14 +44,14 @@ impl<T> Default for ChunkMap<T> {
 }
 
 impl<T> ChunkMap<T> {
-    pub fn get(&self, hash: &ChunkHash) -> Option<&T> {
+    pub(crate) fn get(&self, hash: &ChunkHash) -> Option<&T> {
         match self.find(hash) {
             (bucket, Ok(index)) => Some(&self.buckets[bucket][index].1),
             _ => self.overflow.get(hash),
         }
     }
 
-    pub fn get_mut(&mut self, hash: &ChunkHash) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, hash: &ChunkHash) -> Option<&mut T> {
         match self.find(hash) {
             (bucket, Ok(index)) => Some(&mut self.buckets[bucket][index].1),
             _ => self.overflow.get_mut(hash),
@@ -59,14 +59,14 @@ impl<T> ChunkMap<T> {
     }
 
     /// Loads the buckets of these hashes into the CPU cache.
-    pub fn prefetch(&self, hashes: &[ChunkHash]) {
+    pub(crate) fn prefetch(&self, hashes: &[ChunkHash]) {
         let bucket = |hash| self.buckets[self.bucket_of(prefix_of(hash)).0].as_slice();
         let buckets: Vec<_> = hashes.iter().map(bucket).collect();
         buckets.into_iter().flatten().for_each(|(hash, _)| _ = black_box(hash.0[0]));
     }
 
     /// Returns the replaced item, if any.
-    pub fn insert(&mut self, hash: ChunkHash, item: T) -> Option<T> {
+    pub(crate) fn insert(&mut self, hash: ChunkHash, item: T) -> Option<T> {
         if let Some(old) = self.get_mut(&hash) {
             return Some(std::mem::replace(old, item));
         }
@@ -81,7 +81,7 @@ impl<T> ChunkMap<T> {
         None
     }
 
-    pub fn remove(&mut self, hash: &ChunkHash) -> Option<T> {
+    pub(crate) fn remove(&mut self, hash: &ChunkHash) -> Option<T> {
         let item = match self.find(hash) {
             (bucket, Ok(index)) => {
                 let (_, item) = self.buckets[bucket].remove(index);
@@ -102,7 +102,7 @@ impl<T> ChunkMap<T> {
     }
 
     /// Iterates in hash order, starting after `after`.
-    pub fn after(&self, after: Option<ChunkHash>) -> impl Iterator<Item = (ChunkHash, &T)> {
+    pub(crate) fn after(&self, after: Option<ChunkHash>) -> impl Iterator<Item = (ChunkHash, &T)> {
         let first = after.as_ref().map_or(0, prefix_of);
         let next = |start: &u64| (start | u64::MAX >> self.bucket_of(*start).1).checked_add(1);
         let starts = std::iter::successors(Some(first), next);
@@ -148,7 +148,7 @@ impl<T> ChunkMap<T> {
 
 impl<T: Clone> ChunkMap<T> {
     /// Reallocates the next bucket and its items. Returns false once the pass has covered all.
-    pub fn defragment(&mut self, pass: Pass) -> bool {
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         self.cursor.step(pass, |after| {
             let index = after.map_or(0, |after| after + 1);
             let bucket = self.buckets.get_mut(index)?;

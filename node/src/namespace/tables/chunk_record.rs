@@ -22,7 +22,7 @@ const _: () = assert!(size_of::<ChunkRecord>() <= 56 && limits::HOLDERS_MAX <= u
 
 /// A chunk that at least one extent refers to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRecord {
+pub(crate) struct ChunkRecord {
     /// The upload ID under which the holders store the chunk. Deletions carry it, so that a delayed
     /// deletion cannot remove a newer upload of the same data.
     pub upload_id: UploadId,
@@ -46,7 +46,7 @@ pub struct ChunkRecord {
 
 impl ChunkRecord {
     /// A record without references or holders.
-    pub fn new(upload_id: UploadId, length: u32, replicas: Replicas) -> Self {
+    pub(crate) fn new(upload_id: UploadId, length: u32, replicas: Replicas) -> Self {
         ChunkRecord {
             upload_id,
             length,
@@ -59,7 +59,7 @@ impl ChunkRecord {
         }
     }
 
-    pub fn set_holders(&mut self, holders: Vec<NodeId>) {
+    pub(crate) fn set_holders(&mut self, holders: Vec<NodeId>) {
         let compressed_on = self.compressed_on;
         let kept = holders.iter().filter(|node| compressed_on & bit(&self.holders, **node) != 0);
         self.compressed_on = kept.map(|node| bit(&holders, *node)).fold(0, |all, bit| all | bit);
@@ -68,16 +68,16 @@ impl ChunkRecord {
         self.set_local_holder(local);
     }
 
-    pub fn local_holder(&self) -> Option<NodeId> {
+    pub(crate) fn local_holder(&self) -> Option<NodeId> {
         self.holders.get(self.local_on.checked_ilog2()? as usize).copied()
     }
 
-    pub fn set_local_holder(&mut self, node: Option<NodeId>) {
+    pub(crate) fn set_local_holder(&mut self, node: Option<NodeId>) {
         self.local_on = node.map_or(0, |node| bit(&self.holders, node));
     }
 
     /// Records the size of a holder's replica, which is the chunk's length if it is not compressed.
-    pub fn set_replica_size(&mut self, node: NodeId, size: u32) {
+    pub(crate) fn set_replica_size(&mut self, node: NodeId, size: u32) {
         let bit = bit(&self.holders, node);
         if bit != 0 && is_compressed_size(size as usize, self.length as usize) {
             let units = size.div_ceil(SIZE_UNIT).try_into().unwrap_or(NEVER_DISCOUNTED);
@@ -89,36 +89,36 @@ impl ChunkRecord {
     }
 
     /// Whether a report of a compressed replica on this node would tell nothing new.
-    pub fn knows_size_on(&self, node: NodeId) -> bool {
+    pub(crate) fn knows_size_on(&self, node: NodeId) -> bool {
         let bit = bit(&self.holders, node);
         self.compressed_on & bit != 0 || bit != 0 && self.compressed_size == NEVER_DISCOUNTED
     }
 
-    pub fn request_compression(&mut self) {
+    pub(crate) fn request_compression(&mut self) {
         self.compressed_size = self.compressed_size.max(1);
     }
 
     /// Whether a holder has compressed the chunk, or all were asked to.
-    pub fn should_be_compressed(&self) -> bool {
+    pub(crate) fn should_be_compressed(&self) -> bool {
         !matches!(self.compressed_size, 0 | NEVER_DISCOUNTED)
     }
 
     /// Charges the full length until [`Self::forget_sizes`], so that any data can replace it.
-    pub fn charge_in_full(&mut self) {
+    pub(crate) fn charge_in_full(&mut self) {
         self.compressed_size = NEVER_DISCOUNTED;
     }
 
-    pub fn is_charged_in_full(&self) -> bool {
+    pub(crate) fn is_charged_in_full(&self) -> bool {
         self.compressed_size == NEVER_DISCOUNTED
     }
 
     /// Waits for new reports from all holders, as after a commit.
-    pub fn forget_sizes(&mut self) {
+    pub(crate) fn forget_sizes(&mut self) {
         (self.compressed_size, self.compressed_on) = (0, 0);
     }
 
     /// By how much compression reduces the charge for one replica.
-    pub fn saving(&self) -> u64 {
+    pub(crate) fn saving(&self) -> u64 {
         let is_known = self.compressed_on.count_ones() as usize >= self.holders.len();
         if !self.should_be_compressed() || !is_known {
             return 0;
@@ -127,11 +127,11 @@ impl ChunkRecord {
     }
 
     /// The memory charged for one replica.
-    pub fn charge(&self) -> u64 {
+    pub(crate) fn charge(&self) -> u64 {
         chunk_charge(self.length.into()) - self.saving()
     }
 
-    pub fn digest(&self, hash: &ChunkHash) -> u64 {
+    pub(crate) fn digest(&self, hash: &ChunkHash) -> u64 {
         let digest = Digest::new(DigestKind::Chunk)
             .bytes(&hash.0)
             .word(self.upload_id.session.0)
@@ -145,12 +145,12 @@ impl ChunkRecord {
         self.holders.iter().fold(digest, |digest, node| digest.word(node.0)).end()
     }
 
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         Self::memory_bytes_with(self.holders.len())
     }
 
     /// Approximate memory of a record with that many holders.
-    pub fn memory_bytes_with(holders: usize) -> u64 {
+    pub(crate) fn memory_bytes_with(holders: usize) -> u64 {
         176 + 8 * holders as u64
     }
 }

@@ -8,7 +8,7 @@ const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Domain separation tag, so that values of different kinds get different digests.
 #[derive(Clone, Copy)]
-pub enum DigestKind {
+pub(crate) enum DigestKind {
     Inode = 1,
     Entry = 2,
     Slot = 3,
@@ -27,7 +27,7 @@ pub enum DigestKind {
 }
 
 /// Folds words into 64 bits.
-pub struct Digest(u64);
+pub(crate) struct Digest(u64);
 
 fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a ^ 0x2d35_8dcc_aa6c_78a5) * u128::from(b ^ MULTIPLIER);
@@ -35,15 +35,15 @@ fn mix(a: u64, b: u64) -> u64 {
 }
 
 impl Digest {
-    pub fn new(kind: DigestKind) -> Self {
+    pub(crate) fn new(kind: DigestKind) -> Self {
         Digest(mix(kind as u64, 1))
     }
 
-    pub fn word(self, word: u64) -> Self {
+    pub(crate) fn word(self, word: u64) -> Self {
         Digest(mix(self.0, word.wrapping_add(self.0.rotate_left(32))))
     }
 
-    pub fn bytes(self, bytes: &[u8]) -> Self {
+    pub(crate) fn bytes(self, bytes: &[u8]) -> Self {
         let mut state = self.word(bytes.len() as u64).0;
         let (pairs, rest) = bytes.as_chunks::<16>();
         for pair in pairs {
@@ -55,7 +55,7 @@ impl Digest {
     }
 
     /// Adds a replication factor. Skips the default, so that digests match those of older releases.
-    pub fn replicas(self, replicas: Replicas) -> Self {
+    pub(crate) fn replicas(self, replicas: Replicas) -> Self {
         match replicas.chosen() {
             Some(count) => self.word(count.into()),
             None => self,
@@ -63,7 +63,7 @@ impl Digest {
     }
 
     /// Returns the digest of everything added so far.
-    pub fn end(self) -> u64 {
+    pub(crate) fn end(self) -> u64 {
         mix(self.0, 1)
     }
 }

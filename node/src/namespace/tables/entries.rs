@@ -16,7 +16,7 @@ use crate::dense_map::{DenseMap, Pass};
 
 /// The entries of all directories.
 #[derive(Debug, Default)]
-pub struct EntryTable {
+pub(crate) struct EntryTable {
     /// Entries of ordinary directories.
     entries: DenseMap<NameKey, Entry>,
     /// Derived from `entries`.
@@ -39,7 +39,7 @@ fn key(directory: InodeId, name: NameBytes) -> NameKey {
 }
 
 impl EntryTable {
-    pub fn get(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
+    pub(crate) fn get(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
         if is_frozen(directory) {
             let list = self.frozen.get(&directory)?;
             return position(list, name).ok().map(|index| list[index].1);
@@ -48,7 +48,12 @@ impl EntryTable {
     }
 
     /// Returns the replaced entry, if any.
-    pub fn insert(&mut self, directory: InodeId, name: NameBytes, entry: Entry) -> Option<Entry> {
+    pub(crate) fn insert(
+        &mut self,
+        directory: InodeId,
+        name: NameBytes,
+        entry: Entry,
+    ) -> Option<Entry> {
         if is_frozen(directory) {
             let list = self.frozen.entry(directory).or_default();
             let index = match position(list, &name) {
@@ -68,7 +73,7 @@ impl EntryTable {
     }
 
     /// Appends entries to a frozen directory. They must be sorted and follow all existing entries.
-    pub fn append(
+    pub(crate) fn append(
         &mut self,
         directory: InodeId,
         names: impl ExactSizeIterator<Item = (NameBytes, Entry)>,
@@ -80,7 +85,7 @@ impl EntryTable {
         }
     }
 
-    pub fn remove(&mut self, directory: InodeId, name: NameBytes) -> Option<Entry> {
+    pub(crate) fn remove(&mut self, directory: InodeId, name: NameBytes) -> Option<Entry> {
         if is_frozen(directory) {
             let list = self.frozen.get_mut(&directory)?;
             let (_, old) = list.remove(position(list, &name).ok()?)?;
@@ -95,7 +100,7 @@ impl EntryTable {
     }
 
     /// A directory's entries in name order, starting after `after`.
-    pub fn after(
+    pub(crate) fn after(
         &self,
         directory: InodeId,
         after: &[u8],
@@ -105,7 +110,7 @@ impl EntryTable {
     }
 
     /// The entries of all directories, starting after `after`.
-    pub fn all_after(
+    pub(crate) fn all_after(
         &self,
         after: Option<(InodeId, NameBytes)>,
     ) -> impl Iterator<Item = (InodeId, &NameBytes, Entry)> {
@@ -122,7 +127,7 @@ impl EntryTable {
     }
 
     /// A directory's entries with `after < cookie <= last`, in cookie order.
-    pub fn in_cookie_range(
+    pub(crate) fn in_cookie_range(
         &self,
         directory: InodeId,
         after: Cookie,
@@ -144,7 +149,7 @@ impl EntryTable {
 
     /// Reallocates a few entries of ordinary directories. Returns false once the pass has covered
     /// all. A frozen directory's list is one allocation, which is freed as a whole.
-    pub fn defragment(&mut self, pass: Pass) -> bool {
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         let cookies = &mut self.cookies;
         let relocate = |(directory, _, name): &mut NameKey, entry: &mut Entry| {
             // Copying a name that another directory shares would only take more memory.
@@ -159,7 +164,7 @@ impl EntryTable {
     }
 
     /// Asserts that the name index and the cookie index agree.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert_eq!(self.entries.len(), self.cookies.len(), "each entry has exactly one cookie");
         for ((directory, _, name), entry) in self.entries.iter() {
             assert_eq!(self.cookies.get(&(*directory, entry.cookie)), Some(name), "cookie index");

@@ -14,20 +14,20 @@ use crate::dense_map::Pass;
 
 /// The number of locks of each session, by inode and in total.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct LockIndex {
+pub(crate) struct LockIndex {
     by_inode: BTreeMap<(SessionId, InodeId), u64>,
     by_session: BTreeMap<SessionId, u64>,
 }
 
 impl LockIndex {
-    pub fn add(&mut self, ino: InodeId, table: Option<&LockTable>) {
+    pub(crate) fn add(&mut self, ino: InodeId, table: Option<&LockTable>) {
         for (session, count) in table.into_iter().flat_map(LockTable::sessions) {
             *self.by_inode.entry((session, ino)).or_default() += u64::from(count);
             *self.by_session.entry(session).or_default() += u64::from(count);
         }
     }
 
-    pub fn subtract(&mut self, ino: InodeId, table: Option<&LockTable>) {
+    pub(crate) fn subtract(&mut self, ino: InodeId, table: Option<&LockTable>) {
         for (session, count) in table.into_iter().flat_map(LockTable::sessions) {
             decrement(&mut self.by_inode, &(session, ino), count.into());
             decrement(&mut self.by_session, &session, count.into());
@@ -35,25 +35,25 @@ impl LockIndex {
     }
 
     /// The total number of locks of the session.
-    pub fn count(&self, session: SessionId) -> u64 {
+    pub(crate) fn count(&self, session: SessionId) -> u64 {
         self.by_session.get(&session).copied().unwrap_or(0)
     }
 
     /// The inodes on which the session has locks, and how many on each.
-    pub fn inodes(&self, session: SessionId) -> impl Iterator<Item = (InodeId, u64)> {
+    pub(crate) fn inodes(&self, session: SessionId) -> impl Iterator<Item = (InodeId, u64)> {
         let range = (session, InodeId(0))..=(session, InodeId(u64::MAX));
         self.by_inode.range(range).map(|((_, ino), count)| (*ino, *count))
     }
 
     /// Sessions with locks.
-    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.by_session.keys().copied()
     }
 }
 
 /// The number of chunk records that list each node as a holder.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct HolderIndex {
+pub(crate) struct HolderIndex {
     by_node: BTreeMap<NodeId, HolderCounts>,
     /// The sum over all nodes.
     pub bytes: u64,
@@ -61,7 +61,7 @@ pub struct HolderIndex {
 
 /// Chunk counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HolderCounts {
+pub(crate) struct HolderCounts {
     pub chunks: u64,
     /// The memory charged for them.
     pub bytes: u64,
@@ -70,7 +70,7 @@ pub struct HolderCounts {
 }
 
 impl HolderIndex {
-    pub fn add(&mut self, record: &ChunkRecord) {
+    pub(crate) fn add(&mut self, record: &ChunkRecord) {
         let charge = record.charge();
         for holder in &record.holders {
             let held = self.by_node.entry(*holder).or_default();
@@ -81,7 +81,7 @@ impl HolderIndex {
         }
     }
 
-    pub fn subtract(&mut self, record: &ChunkRecord) {
+    pub(crate) fn subtract(&mut self, record: &ChunkRecord) {
         let charge = record.charge();
         for holder in &record.holders {
             let held =
@@ -96,7 +96,7 @@ impl HolderIndex {
         }
     }
 
-    pub fn of(&self, node: NodeId) -> HolderCounts {
+    pub(crate) fn of(&self, node: NodeId) -> HolderCounts {
         self.by_node.get(&node).copied().unwrap_or_default()
     }
 }
@@ -104,7 +104,7 @@ impl HolderIndex {
 /// How preallocated slots use chunks. Data that they *repeat* is stored once, but keeps its space,
 /// so that an array can be overwritten after it was initialized with a constant.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PreallocatedIndex {
+pub(crate) struct PreallocatedIndex {
     /// The total length of their extents, by chunk.
     used: BTreeMap<ChunkHash, u64>,
     /// The sum of [`repeated`] over all chunks.
@@ -118,7 +118,12 @@ fn repeated(used: u64, length: Option<u32>) -> u64 {
 
 impl PreallocatedIndex {
     /// Adds or subtracts a slot, as `sign` is 1 or -1.
-    pub fn count(&mut self, slot: &Slot, sign: i64, length_of: impl Fn(&ChunkHash) -> Option<u32>) {
+    pub(crate) fn count(
+        &mut self,
+        slot: &Slot,
+        sign: i64,
+        length_of: impl Fn(&ChunkHash) -> Option<u32>,
+    ) {
         for (hash, bytes) in slot.preallocated_chunk_bytes() {
             let length = length_of(&hash);
             let before = self.used.remove(&hash).unwrap_or(0);
@@ -132,19 +137,19 @@ impl PreallocatedIndex {
     }
 
     /// Called when a chunk's record is added, changed or removed.
-    pub fn on_length(&mut self, hash: &ChunkHash, before: Option<u32>, after: Option<u32>) {
+    pub(crate) fn on_length(&mut self, hash: &ChunkHash, before: Option<u32>, after: Option<u32>) {
         let used = self.used(hash);
         self.repeated_bytes = self.repeated_bytes + repeated(used, after) - repeated(used, before);
     }
 
-    pub fn used(&self, hash: &ChunkHash) -> u64 {
+    pub(crate) fn used(&self, hash: &ChunkHash) -> u64 {
         self.used.get(hash).copied().unwrap_or(0)
     }
 }
 
 /// Bytes of all extended attributes of one inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct XattrSums {
+pub(crate) struct XattrSums {
     /// Names, each with a terminating NUL.
     pub list: usize,
     /// Names and values.
@@ -154,7 +159,7 @@ pub struct XattrSums {
 }
 
 impl XattrSums {
-    pub fn with(self, name: &[u8], value: &[u8]) -> Self {
+    pub(crate) fn with(self, name: &[u8], value: &[u8]) -> Self {
         XattrSums {
             list: self.list + name.len() + 1,
             content: self.content + name.len() + value.len(),
@@ -162,7 +167,7 @@ impl XattrSums {
         }
     }
 
-    pub fn without(self, name: &[u8], value: &[u8]) -> Self {
+    pub(crate) fn without(self, name: &[u8], value: &[u8]) -> Self {
         XattrSums {
             list: self.list - name.len() - 1,
             content: self.content - name.len() - value.len(),
@@ -173,7 +178,7 @@ impl XattrSums {
 
 /// The sums of each inode that has extended attributes.
 #[derive(Debug, Default)]
-pub struct XattrIndex(InodeMap<XattrSums>);
+pub(crate) struct XattrIndex(InodeMap<XattrSums>);
 
 impl PartialEq for XattrIndex {
     fn eq(&self, other: &Self) -> bool {
@@ -182,20 +187,20 @@ impl PartialEq for XattrIndex {
 }
 
 impl XattrIndex {
-    pub fn of(&self, ino: InodeId) -> XattrSums {
+    pub(crate) fn of(&self, ino: InodeId) -> XattrSums {
         self.0.get(ino).copied().unwrap_or_default()
     }
 
-    pub fn add(&mut self, ino: InodeId, name: &[u8], value: &[u8]) {
+    pub(crate) fn add(&mut self, ino: InodeId, name: &[u8], value: &[u8]) {
         self.0.insert(ino, self.of(ino).with(name, value));
     }
 
-    pub fn defragment(&mut self, pass: Pass) -> bool {
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         self.0.defragment(pass)
     }
 
     /// Subtracts an old value. `None`: the attribute did not exist.
-    pub fn subtract(&mut self, ino: InodeId, name: &[u8], value: Option<&[u8]>) {
+    pub(crate) fn subtract(&mut self, ino: InodeId, name: &[u8], value: Option<&[u8]>) {
         let Some(value) = value else { return };
         let left = self.of(ino).without(name, value);
         if left == XattrSums::default() {

@@ -45,12 +45,12 @@ const _: () = assert!(size_of::<Inode>() <= 128);
 /// Base of the frozen inode numbers. Ordinary allocation would take centuries to reach it.
 const FIRST_FROZEN: u64 = 1 << 63;
 
-pub fn is_frozen(ino: InodeId) -> bool {
+pub(crate) fn is_frozen(ino: InodeId) -> bool {
     ino.0 >= FIRST_FROZEN
 }
 
 /// The number of the `count`-th frozen inode, counted from 1.
-pub fn frozen_inode(count: u64) -> InodeId {
+pub(crate) fn frozen_inode(count: u64) -> InodeId {
     InodeId(FIRST_FROZEN + count)
 }
 
@@ -72,7 +72,7 @@ impl From<PackedTime> for Timestamp {
 
 /// One inode. Kept small: a million empty files are a million of these.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inode {
+pub(crate) struct Inode {
     /// Incremented on every change of the inode.
     pub version: u64,
     pub atime: PackedTime,
@@ -101,7 +101,7 @@ pub struct Inode {
 ///   has frozen may lack it.
 /// - For an inode that was unlinked under a quota, it is that quota's directory.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Backref(pub InodeId);
+pub(crate) struct Backref(pub InodeId);
 
 /// Tag bit for a frozen inode.
 const COPIED: u64 = 1 << 63;
@@ -110,23 +110,23 @@ const REMOVED: u64 = 1 << 62;
 
 impl Backref {
     /// `had_links`: whether the source inode had several hard links.
-    pub fn frozen_from(ino: InodeId, had_links: bool) -> Backref {
+    pub(crate) fn frozen_from(ino: InodeId, had_links: bool) -> Backref {
         Backref(InodeId(COPIED | ino.0 << 1 | u64::from(had_links)))
     }
 
     /// For a frozen inode: its source inode, and whether the source inode had several hard links.
-    pub fn source(self) -> Option<(InodeId, bool)> {
+    pub(crate) fn source(self) -> Option<(InodeId, bool)> {
         let has_frozen_tag = self.0.0 >= COPIED && self.0.0 != u64::MAX;
         has_frozen_tag.then_some((InodeId((self.0.0 & !COPIED) >> 1), self.0.0 % 2 == 1))
     }
 
     /// `is_counted`: whether the unlinked file is still in use, and so counts against `quota`.
-    pub fn removed_in(quota: InodeId, is_counted: bool) -> Backref {
+    pub(crate) fn removed_in(quota: InodeId, is_counted: bool) -> Backref {
         Backref(InodeId(REMOVED | quota.0 << 1 | u64::from(is_counted)))
     }
 
     /// The inverse of [`Backref::removed_in`].
-    pub fn removal(self) -> Option<(InodeId, bool)> {
+    pub(crate) fn removal(self) -> Option<(InodeId, bool)> {
         let is_removed = (REMOVED..COPIED).contains(&self.0.0);
         is_removed.then_some((InodeId((self.0.0 & !REMOVED) >> 1), self.0.0 % 2 == 1))
     }
@@ -163,7 +163,7 @@ impl<'de> Deserialize<'de> for Backref {
 
 /// The part that depends on the kind of the inode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Body {
+pub(crate) enum Body {
     File(File),
     Directory(Directory),
     Symlink(Box<[u8]>),
@@ -172,7 +172,7 @@ pub enum Body {
 
 /// A regular file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct File {
+pub(crate) struct File {
     pub size: u64,
     /// Space of all slots in units of 512 bytes, including slots that a truncation hides.
     pub blocks: u64,
@@ -189,7 +189,7 @@ pub struct File {
 /// A truncation whose slots are not all freed yet. The slots from index `from` on read as holes if
 /// they were created before the truncation, that is, if their `created_layout` is at most `layout`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PendingTruncation {
+pub(crate) struct PendingTruncation {
     pub from: u64,
     pub layout: u64,
     /// The slot index at which freeing resumes. Truncated slots below it are already freed.
@@ -198,7 +198,7 @@ pub struct PendingTruncation {
 
 /// A directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Directory {
+pub(crate) struct Directory {
     pub parent: InodeId,
     /// The readdir cookie most recently assigned to an entry in this directory.
     pub cookie: u64,
@@ -220,7 +220,7 @@ pub struct Directory {
 
 /// A directory's fork, usage and quota state. See `tables/sharing.rs`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sharing {
+pub(crate) struct Sharing {
     /// Whether this is a `.snap` directory.
     pub is_snap_dir: bool,
     /// Whether this fork lacks the unflushed changes of an unresponsive session.
@@ -249,7 +249,7 @@ pub struct Sharing {
 impl Sharing {
     /// Records the quota settings of the directory that this one was cloned from, without enforcing
     /// them yet.
-    pub fn copy_quota(&mut self, policy: Option<QuotaPolicy>) {
+    pub(crate) fn copy_quota(&mut self, policy: Option<QuotaPolicy>) {
         let counted = QuotaUsage::default();
         self.quota =
             policy.map(|QuotaPolicy { limits, user }| Box::new(OwnQuota { limits, counted, user }));
@@ -259,7 +259,7 @@ impl Sharing {
 
 /// The limits and current usage of a directory's quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnQuota {
+pub(crate) struct OwnQuota {
     pub limits: QuotaLimits,
     pub counted: QuotaUsage,
     /// The user who set the quota.
@@ -268,7 +268,7 @@ pub struct OwnQuota {
 
 /// The result or progress of `Op::Measure`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sums {
+pub(crate) struct Sums {
     pub totals: Totals,
     pub is_finished: bool,
     /// Cursor of an unfinished scan: the last name counted.
@@ -280,7 +280,7 @@ pub struct Sums {
 
 /// The additional state of a frozen directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Frozen {
+pub(crate) struct Frozen {
     /// Number of references from entries of frozen parents, and from directories that have this one
     /// as their `Sharing::base`.
     pub references: u64,
@@ -306,7 +306,7 @@ pub struct Frozen {
 
 /// The state that only a few frozen directories have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FrozenExtra {
+pub(crate) struct FrozenExtra {
     /// The quota of the source directory.
     pub quota: Option<QuotaPolicy>,
     /// For the root of an image: the metadata that building the image added.
@@ -317,7 +317,7 @@ pub struct FrozenExtra {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub enum HardLinks {
+pub(crate) enum HardLinks {
     #[default]
     None,
     /// The subtree is a frozen fork whose source had hard links. Its files still record those
@@ -402,21 +402,21 @@ fn digest_of_policy(digest: Digest, QuotaPolicy { limits, user }: &QuotaPolicy) 
 
 impl File {
     /// Whether the slot was truncated away and only waits to be freed, so that it reads as a hole.
-    pub fn is_slot_truncated(&self, index: u64, created_layout: u64) -> bool {
+    pub(crate) fn is_slot_truncated(&self, index: u64, created_layout: u64) -> bool {
         self.truncations
             .iter()
             .any(|truncation| index >= truncation.from && created_layout <= truncation.layout)
     }
 
     /// The block count for `stat` and quotas. Excludes truncated blocks that are not freed yet.
-    pub fn visible_blocks(&self) -> u64 {
+    pub(crate) fn visible_blocks(&self) -> u64 {
         match self.truncations.is_empty() {
             true => self.blocks,
             false => self.blocks.min(dfs_proto::posix::pages::blocks_of(self.size)),
         }
     }
 
-    pub fn layout_version(&self) -> LayoutVersion {
+    pub(crate) fn layout_version(&self) -> LayoutVersion {
         LayoutVersion { data: self.data_version, layout: self.layout }
     }
 }
@@ -424,7 +424,7 @@ impl File {
 impl Inode {
     /// Creates an inode, which the caller must link into a directory. A directory starts with two
     /// links.
-    pub fn new(
+    pub(crate) fn new(
         kind: NewKind,
         parent: InodeId,
         mode: u16,
@@ -458,7 +458,7 @@ impl Inode {
         }
     }
 
-    pub fn kind(&self) -> FileKind {
+    pub(crate) fn kind(&self) -> FileKind {
         match &self.body {
             Body::File(_) => FileKind::File,
             Body::Directory(_) => FileKind::Directory,
@@ -467,39 +467,39 @@ impl Inode {
         }
     }
 
-    pub fn is_directory(&self) -> bool {
+    pub(crate) fn is_directory(&self) -> bool {
         matches!(self.body, Body::Directory(_))
     }
 
-    pub fn file(&self) -> Option<&File> {
+    pub(crate) fn file(&self) -> Option<&File> {
         if let Body::File(file) = &self.body { Some(file) } else { None }
     }
 
-    pub fn file_mut(&mut self) -> Option<&mut File> {
+    pub(crate) fn file_mut(&mut self) -> Option<&mut File> {
         if let Body::File(file) = &mut self.body { Some(file) } else { None }
     }
 
     /// Replaces the file-specific part of a regular file. Does nothing for other inodes.
-    pub fn set_file(&mut self, new: File) {
+    pub(crate) fn set_file(&mut self, new: File) {
         if let Body::File(file) = &mut self.body {
             *file = new;
         }
     }
 
-    pub fn directory(&self) -> Option<&Directory> {
+    pub(crate) fn directory(&self) -> Option<&Directory> {
         if let Body::Directory(directory) = &self.body { Some(directory) } else { None }
     }
 
-    pub fn directory_mut(&mut self) -> Option<&mut Directory> {
+    pub(crate) fn directory_mut(&mut self) -> Option<&mut Directory> {
         if let Body::Directory(directory) = &mut self.body { Some(directory) } else { None }
     }
 
-    pub fn sharing(&self) -> Option<&Sharing> {
+    pub(crate) fn sharing(&self) -> Option<&Sharing> {
         self.directory()?.sharing.as_deref()
     }
 
     /// The directory's quota settings, including unenforced ones in a frozen directory or snapshot.
-    pub fn quota_policy(&self) -> Option<QuotaPolicy> {
+    pub(crate) fn quota_policy(&self) -> Option<QuotaPolicy> {
         if let Some(frozen) = self.frozen() {
             return frozen.extra.as_ref()?.quota;
         }
@@ -508,43 +508,43 @@ impl Inode {
     }
 
     /// The directory's quota, if it is enforced.
-    pub fn quota(&self) -> Option<&OwnQuota> {
+    pub(crate) fn quota(&self) -> Option<&OwnQuota> {
         self.sharing().filter(|sharing| !sharing.is_quota_copied)?.quota.as_deref()
     }
 
     /// See [`Sharing::charge`].
-    pub fn snapshot_charge(&self) -> Option<(InodeId, QuotaUsage)> {
+    pub(crate) fn snapshot_charge(&self) -> Option<(InodeId, QuotaUsage)> {
         self.sharing()?.charge.as_deref().copied()
     }
 
-    pub fn frozen(&self) -> Option<&Frozen> {
+    pub(crate) fn frozen(&self) -> Option<&Frozen> {
         self.directory()?.frozen.as_deref()
     }
 
-    pub fn frozen_mut(&mut self) -> Option<&mut Frozen> {
+    pub(crate) fn frozen_mut(&mut self) -> Option<&mut Frozen> {
         self.directory_mut()?.frozen.as_deref_mut()
     }
 
     /// Whether this is a `.snap` directory.
-    pub fn is_snap_dir(&self) -> bool {
+    pub(crate) fn is_snap_dir(&self) -> bool {
         self.sharing().is_some_and(|sharing| sharing.is_snap_dir)
     }
 
     /// The directory that links to this inode. See [`Backref`] for special values.
-    pub fn linked_in(&self) -> InodeId {
+    pub(crate) fn linked_in(&self) -> InodeId {
         let backref = self.backref;
         if backref.record() > 0 { InodeId(0) } else { backref.0 }
     }
 
-    pub fn set_linked_in(&mut self, directory: InodeId) {
+    pub(crate) fn set_linked_in(&mut self, directory: InodeId) {
         self.backref = Backref(directory);
     }
 
-    pub fn has_pending_truncations(&self) -> bool {
+    pub(crate) fn has_pending_truncations(&self) -> bool {
         self.file().is_some_and(|file| !file.truncations.is_empty())
     }
 
-    pub fn attributes(&self, ino: InodeId) -> Attributes {
+    pub(crate) fn attributes(&self, ino: InodeId) -> Attributes {
         let (size, blocks, data_version) = match &self.body {
             Body::File(file) => (file.size, file.visible_blocks(), file.data_version),
             Body::Directory(_) => (DIRECTORY_BYTES, 0, 0),
@@ -577,7 +577,7 @@ impl Inode {
     }
 
     /// Sets the timestamps for a write. For writeback, `written_at` is when the client buffered it.
-    pub fn set_write_times(&mut self, written_at: Option<Timestamp>, now: Timestamp) {
+    pub(crate) fn set_write_times(&mut self, written_at: Option<Timestamp>, now: Timestamp) {
         let ctime: Timestamp = self.ctime.into();
         // Never set a time earlier than that of the previous change, which another machine's clock
         // may have stamped. Compare with ctime rather than mtime, because an application may have
@@ -587,7 +587,7 @@ impl Inode {
     }
 
     /// Clears setuid and setgid, as a chown, truncate or write by a non-root user does.
-    pub fn kill_privileges(&mut self) {
+    pub(crate) fn kill_privileges(&mut self) {
         if !self.is_directory() {
             let mut attributes = self.attributes(InodeId(0));
             attributes.kill_privileges();
@@ -596,7 +596,7 @@ impl Inode {
     }
 
     /// Sets everything except the size, which the caller has already changed.
-    pub fn set_attributes(&mut self, set: &SetAttributes, now: Timestamp) {
+    pub(crate) fn set_attributes(&mut self, set: &SetAttributes, now: Timestamp) {
         let mut attributes = self.attributes(InodeId(0));
         set.apply_to(&mut attributes, now);
         (self.mode, self.uid, self.gid) = (attributes.mode, attributes.uid, attributes.gid);
@@ -606,7 +606,7 @@ impl Inode {
     }
 
     /// The inode's contribution to the state hash, which nodes compare to detect divergence.
-    pub fn digest(&self, ino: InodeId) -> u64 {
+    pub(crate) fn digest(&self, ino: InodeId) -> u64 {
         let mut digest = Digest::new(DigestKind::Inode).word(ino.0).word(self.version);
         for PackedTime([high, low, nanos]) in [self.atime, self.mtime, self.ctime] {
             digest = digest.word(u64::from(high) << 32 | u64::from(low)).word(u64::from(nanos));
@@ -656,7 +656,7 @@ impl Inode {
 
     /// Approximate memory use, including table overhead. It must be the same in every build; see
     /// `PENDING_TRUNCATION_BYTES`.
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         const RECORD: u64 = 176;
         RECORD
             + match &self.body {
@@ -683,7 +683,7 @@ impl Inode {
 macro_rules! cache_cell {
     ($name:ident, $content:ty) => {
         #[derive(Debug, Default)]
-        pub struct $name($content);
+        pub(crate) struct $name($content);
 
         impl Clone for $name {
             fn clone(&self) -> Self {
@@ -731,7 +731,7 @@ impl Inode {
     }
 
     /// The blocks that quotas count.
-    pub fn counted_blocks(&self) -> u64 {
+    pub(crate) fn counted_blocks(&self) -> u64 {
         if self.is_snap_dir() {
             return 0;
         }
@@ -746,7 +746,7 @@ fn digest_of_totals(digest: Digest, totals: &Totals) -> Digest {
 }
 
 /// Checks the attributes that a peer wants to set on an inode of that kind.
-pub fn check_set_attributes(set: &SetAttributes, kind: FileKind) -> Result<(), Status> {
+pub(crate) fn check_set_attributes(set: &SetAttributes, kind: FileKind) -> Result<(), Status> {
     let times = [set.atime, set.mtime, set.ctime];
     if times.iter().any(|time| matches!(time, Some(SetTime::At(at)) if at.nanos >= 1_000_000_000)) {
         return Err(Status::InvalidArgument);

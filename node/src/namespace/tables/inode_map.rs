@@ -16,7 +16,7 @@ const PAGE: u64 = u64::BITS as u64;
 
 /// A map from inode number to `T` that iterates in key order.
 #[derive(Debug)]
-pub struct InodeMap<T> {
+pub(crate) struct InodeMap<T> {
     pages: HashMap<u64, Page<T>, FixedState>,
     /// The keys of `pages`.
     order: BTreeSet<u64>,
@@ -38,18 +38,18 @@ impl<T> Default for InodeMap<T> {
 }
 
 impl<T> InodeMap<T> {
-    pub fn get(&self, ino: InodeId) -> Option<&T> {
+    pub(crate) fn get(&self, ino: InodeId) -> Option<&T> {
         let page = self.pages.get(&(ino.0 / PAGE))?;
         page.position(ino).ok().map(|index| &page.items[index])
     }
 
-    pub fn get_mut(&mut self, ino: InodeId) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, ino: InodeId) -> Option<&mut T> {
         let page = self.pages.get_mut(&(ino.0 / PAGE))?;
         page.position(ino).ok().map(|index| &mut page.items[index])
     }
 
     /// Returns the replaced item, if any.
-    pub fn insert(&mut self, ino: InodeId, item: T) -> Option<T> {
+    pub(crate) fn insert(&mut self, ino: InodeId, item: T) -> Option<T> {
         let number = ino.0 / PAGE;
         let page = match self.pages.get_mut(&number) {
             Some(page) => page,
@@ -80,7 +80,7 @@ impl<T> InodeMap<T> {
         self.pages.entry(number).or_insert(Page::new(if is_last { PAGE as usize } else { 0 }))
     }
 
-    pub fn remove(&mut self, ino: InodeId) -> Option<T> {
+    pub(crate) fn remove(&mut self, ino: InodeId) -> Option<T> {
         let page = self.pages.get_mut(&(ino.0 / PAGE))?;
         let item = page.items.remove(page.position(ino).ok()?);
         page.present &= !(1 << (ino.0 % PAGE));
@@ -97,7 +97,7 @@ impl<T> InodeMap<T> {
     }
 
     /// Iterates in key order, starting after `after`.
-    pub fn after(&self, after: Option<InodeId>) -> impl Iterator<Item = (InodeId, &T)> {
+    pub(crate) fn after(&self, after: Option<InodeId>) -> impl Iterator<Item = (InodeId, &T)> {
         let pages = self.order.range(after.map_or(0, |after| after.0 / PAGE)..);
         let items = pages.flat_map(|number| {
             let page = &self.pages[number];
@@ -110,7 +110,7 @@ impl<T> InodeMap<T> {
 
 impl<T: Clone> InodeMap<T> {
     /// Reallocates the next page and its items. Returns false once the pass has covered all pages.
-    pub fn defragment(&mut self, pass: Pass) -> bool {
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         self.cursor.step(pass, |after| {
             let number = *self.order.range(after.map_or(0, |after| after + 1)..).next()?;
             let page = self.pages.get_mut(&number)?;

@@ -23,19 +23,19 @@ mod slot_table;
 mod store;
 mod undo;
 
-pub use chunk_record::ChunkRecord;
-pub use digest::{Digest, DigestKind};
-pub use inode::{
+pub(crate) use chunk_record::ChunkRecord;
+pub(crate) use digest::{Digest, DigestKind};
+pub(crate) use inode::{
     Backref, Body, Directory, File, Frozen, HardLinks, Inode, OwnQuota, PendingTruncation, Sharing,
     Sums, check_set_attributes, frozen_inode, is_frozen,
 };
 pub(crate) use mount_risks::MountRisks;
-pub use packed::PACKED_AFTER;
-pub use quotas::DIRECTORIES_MAX;
-pub use record::{
-    Entry, Key, NameBytes, Outcome, Record, Revocation, Session, SessionState, Usage, Writer,
-    XATTR_RECORD_BYTES,
+pub(crate) use packed::PACKED_AFTER;
+pub(crate) use quotas::DIRECTORIES_MAX;
+pub(crate) use record::{
+    Entry, Key, NameBytes, Outcome, Record, Revocation, Writer, XATTR_RECORD_BYTES,
 };
-pub use sharing::NamedEntry;
-pub use slot::{Content, References, Reservations, Slot, SlotExtent};
-pub use store::Store;
+pub use record::{Session, SessionState, Usage};
+pub(crate) use sharing::NamedEntry;
+pub(crate) use slot::{Content, References, Reservations, Slot, SlotExtent};
+pub(crate) use store::Store;

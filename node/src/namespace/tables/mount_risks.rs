@@ -21,54 +21,59 @@ pub(crate) struct MountRisks {
 }
 
 impl MountRisks {
-    pub fn process(&self, session: SessionId) -> Option<&MountProcess> {
+    pub(crate) fn process(&self, session: SessionId) -> Option<&MountProcess> {
         self.origin(session).map(|origin| &origin.process)
     }
 
-    pub fn origin(&self, session: SessionId) -> Option<&MountOrigin> {
+    pub(crate) fn origin(&self, session: SessionId) -> Option<&MountOrigin> {
         self.described.get(&session).map(|(origin, _)| origin)
     }
 
     /// The mount's last report, together with what the cluster has taken from it since.
-    pub fn risk(&self, session: SessionId) -> Risk {
+    pub(crate) fn risk(&self, session: SessionId) -> Risk {
         if self.revoked.contains(&session) {
             return Risk::LostChanges;
         }
         self.described.get(&session).map_or(Risk::None, |(_, report)| report.risk)
     }
 
-    pub fn is_new(&self, session: SessionId, address: &str, report: RiskReport) -> bool {
+    pub(crate) fn is_new(&self, session: SessionId, address: &str, report: RiskReport) -> bool {
         self.described.get(&session).is_none_or(|(origin, known)| {
             let has_moved = known.revision == report.revision && origin.address != address;
             known.revision < report.revision || has_moved
         })
     }
 
-    pub fn lost(&self) -> impl Iterator<Item = &(SessionId, Option<MountProcess>)> {
+    pub(crate) fn lost(&self) -> impl Iterator<Item = &(SessionId, Option<MountProcess>)> {
         self.lost.iter()
     }
 
     /// The sessions that must exist.
-    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.described.keys().chain(&self.revoked).copied()
     }
 
-    pub fn describe(&mut self, session: SessionId, origin: &MountOrigin, report: RiskReport) {
+    pub(crate) fn describe(
+        &mut self,
+        session: SessionId,
+        origin: &MountOrigin,
+        report: RiskReport,
+    ) {
         if self.is_new(session, &origin.address, report) {
             self.described.insert(session, (origin.clone(), report));
         }
     }
 
-    pub fn on_writes_revoked(&mut self, session: SessionId) {
+    pub(crate) fn on_writes_revoked(&mut self, session: SessionId) {
         self.revoked.insert(session);
     }
 
     /// A client resumes its session only if it had buffered nothing under what was revoked.
-    pub fn on_resumed(&mut self, session: SessionId) {
+    pub(crate) fn on_resumed(&mut self, session: SessionId) {
         self.revoked.remove(&session);
     }
 
-    pub fn on_ended(&mut self, session: SessionId, may_have_lost: bool) {
+    pub(crate) fn on_ended(&mut self, session: SessionId, may_have_lost: bool) {
         self.revoked.remove(&session);
         let process = self.described.remove(&session).map(|(origin, _)| origin.process);
         if may_have_lost {

@@ -22,22 +22,22 @@ use super::slot::{Content, Slot};
 
 /// Frozen inodes are numbered above this, and charged at their packed size. Those from before
 /// protocol level 17 have lower numbers, and keep the full charge.
-pub const PACKED_AFTER: u64 = 1 << 61;
+pub(crate) const PACKED_AFTER: u64 = 1 << 61;
 
 /// Memory charged for a packed inode and a packed slot. Then, for frozen inodes only: the overhead
 /// of inline data, the overhead of a directory entry, and a directory's entry list.
-pub const FILE_BYTES: u64 = 72;
+pub(crate) const FILE_BYTES: u64 = 72;
 const SLOT_BYTES: u64 = 56;
 const INLINE_BYTES: u64 = 40;
-pub const NAME_BYTES: u64 = 64;
-pub const LIST_BYTES: u64 = 80;
+pub(crate) const NAME_BYTES: u64 = 64;
+pub(crate) const LIST_BYTES: u64 = 80;
 const _: () = assert!(size_of::<PackedFile>() + 8 <= FILE_BYTES as usize);
 const _: () = assert!(size_of::<PackedSlot>() + 8 <= SLOT_BYTES as usize);
 
 /// The inode of a regular file. The field widths are part of the protocol: they decide which files
 /// are packed, and therefore how much is charged.
 #[derive(Clone, Debug)]
-pub struct PackedFile {
+pub(crate) struct PackedFile {
     /// atime, mtime and ctime, each as seconds and nanoseconds.
     times: [[u32; 2]; 3],
     uid: u32,
@@ -57,7 +57,7 @@ pub struct PackedFile {
 
 /// The first slot (1 MiB section) of a file. It has a single extent, at offset 0.
 #[derive(Clone, Debug)]
-pub struct PackedSlot {
+pub(crate) struct PackedSlot {
     version: u16,
     created_layout: u16,
     length: u32,
@@ -136,7 +136,7 @@ impl Packed for PackedFile {
 impl PackedSlot {
     /// An ordinary file with more inline data than it may keep is about to be compacted, and may be
     /// growing. Packing it would copy the data on every write.
-    pub fn fits(ino: InodeId, index: u64, slot: &Slot) -> bool {
+    pub(crate) fn fits(ino: InodeId, index: u64, slot: &Slot) -> bool {
         index == 0
             && matches!(slot.extents(), [only] if only.start == 0 && !only.is_reserved())
             && slot.version.max(slot.created_layout) <= u16::MAX.into()
@@ -173,17 +173,17 @@ impl Packed for PackedSlot {
 }
 
 /// Whether this inode's records are charged at their packed size at every level.
-pub fn is_packed(ino: InodeId) -> bool {
+pub(crate) fn is_packed(ino: InodeId) -> bool {
     ino > frozen_inode(PACKED_AFTER)
 }
 
 /// Memory charged for a packed slot of an inode for which [`is_packed`] is false.
-pub fn discounted_slot_charge(slot: &Slot) -> u64 {
+pub(crate) fn discounted_slot_charge(slot: &Slot) -> u64 {
     SLOT_BYTES + allocation(slot.inline_bytes())
 }
 
 /// Memory charged for a packed slot of an inode for which [`is_packed`] is true.
-pub fn slot_charge(slot: &Slot) -> u64 {
+pub(crate) fn slot_charge(slot: &Slot) -> u64 {
     let inline = slot.inline_bytes();
     SLOT_BYTES + inline + if inline > 0 { INLINE_BYTES } else { 0 }
 }

@@ -9,7 +9,7 @@ use super::inode_map::{InodeMap, merged};
 use crate::dense_map::Pass;
 
 /// The compact form of a record. See `packed.rs`.
-pub trait Packed: Clone {
+pub(crate) trait Packed: Clone {
     type Record: Clone;
 
     /// Returns `None` if the record does not fit.
@@ -21,7 +21,7 @@ pub trait Packed: Clone {
 
 /// Each record is in exactly one of the two maps.
 #[derive(Debug)]
-pub struct PackedMap<P: Packed> {
+pub(crate) struct PackedMap<P: Packed> {
     packed: InodeMap<P>,
     unpacked: InodeMap<Box<P::Record>>,
 }
@@ -33,22 +33,22 @@ impl<P: Packed> Default for PackedMap<P> {
 }
 
 impl<P: Packed> PackedMap<P> {
-    pub fn contains(&self, ino: InodeId) -> bool {
+    pub(crate) fn contains(&self, ino: InodeId) -> bool {
         self.unpacked.get(ino).is_some() || self.packed.get(ino).is_some()
     }
 
-    pub fn get(&self, ino: InodeId) -> Option<Cow<'_, P::Record>> {
+    pub(crate) fn get(&self, ino: InodeId) -> Option<Cow<'_, P::Record>> {
         let packed = || self.packed.get(ino).map(|packed| Cow::Owned(packed.unpack()));
         self.get_unpacked(ino).map(Cow::Borrowed).or_else(packed)
     }
 
     /// Borrows a record of a kind that is never packed.
-    pub fn get_unpacked(&self, ino: InodeId) -> Option<&P::Record> {
+    pub(crate) fn get_unpacked(&self, ino: InodeId) -> Option<&P::Record> {
         self.unpacked.get(ino).map(|record| &**record)
     }
 
     /// Sets or removes a record. Returns the old one.
-    pub fn replace(
+    pub(crate) fn replace(
         &mut self,
         ino: InodeId,
         record: Option<Box<P::Record>>,
@@ -62,13 +62,13 @@ impl<P: Packed> PackedMap<P> {
     }
 
     /// Adds a record for an inode that has none.
-    pub fn insert_packed(&mut self, ino: InodeId, packed: P) {
+    pub(crate) fn insert_packed(&mut self, ino: InodeId, packed: P) {
         debug_assert!(!self.contains(ino));
         self.packed.insert(ino, packed);
     }
 
     /// Changes a record, and packs or unpacks it as needed. Returns `None` if there is none.
-    pub fn update<R>(
+    pub(crate) fn update<R>(
         &mut self,
         ino: InodeId,
         change: impl FnOnce(&mut P::Record) -> R,
@@ -92,7 +92,7 @@ impl<P: Packed> PackedMap<P> {
     }
 
     /// Iterates in key order, starting after `after`.
-    pub fn after(
+    pub(crate) fn after(
         &self,
         after: Option<InodeId>,
     ) -> impl Iterator<Item = (InodeId, Cow<'_, P::Record>)> {
@@ -106,7 +106,7 @@ impl<P: Packed> PackedMap<P> {
     }
 
     /// Reallocates a few records. Returns false once the pass has covered all.
-    pub fn defragment(&mut self, pass: Pass) -> bool {
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         self.packed.defragment(pass) || self.unpacked.defragment(pass)
     }
 }

@@ -25,12 +25,12 @@ use super::store::Store;
 
 /// While any quota exists, a file linked in more than this many directories gets no write
 /// delegation. This bounds the quota lookups for heavily hard-linked files.
-pub const DIRECTORIES_MAX: usize = 64;
+pub(crate) const DIRECTORIES_MAX: usize = 64;
 
 impl Store {
     /// The directory whose quota applies to the contents of `directory`, if any. Snapshots and
     /// removed subtrees are under no quota.
-    pub fn quota_of(&self, directory: InodeId) -> Option<InodeId> {
+    pub(crate) fn quota_of(&self, directory: InodeId) -> Option<InodeId> {
         if self.quotas.is_empty() {
             return None;
         }
@@ -69,13 +69,13 @@ impl Store {
     }
 
     /// Invalidates all cached quota lookups.
-    pub fn invalidate_quota_cache(&mut self) {
+    pub(crate) fn invalidate_quota_cache(&mut self) {
         self.quota_epoch = self.quota_epoch.wrapping_add(1).max(1);
     }
 
     /// The quotas that apply to the inode. A hard-linked file may have several; only its first
     /// [`DIRECTORIES_MAX`] parents are checked.
-    pub fn quotas_covering(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn quotas_covering(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
         let is_directory = self.own_directory(ino).is_some();
         let itself = (is_directory && !self.quotas.is_empty()).then_some(ino);
         let others = (!is_directory && !self.quotas.is_empty())
@@ -86,25 +86,25 @@ impl Store {
     }
 
     /// The quota of an unlinked file, and whether the file currently counts against it.
-    pub fn orphan_quota(&self, ino: InodeId) -> Option<(InodeId, bool)> {
+    pub(crate) fn orphan_quota(&self, ino: InodeId) -> Option<(InodeId, bool)> {
         let inode = self.has_quotas().then(|| self.inodes.get(ino))??;
         inode.backref.removal().filter(|(quota, _)| self.quotas.contains(quota))
     }
 
     /// The quota set on this directory. Its usage includes the hidden usage.
-    pub fn own_quota(&self, directory: InodeId) -> Option<OwnQuota> {
+    pub(crate) fn own_quota(&self, directory: InodeId) -> Option<OwnQuota> {
         let mut quota_state = self.directory(directory)?.quota()?.clone();
         quota_state.counted = quota_state.counted.saturating_add(self.hidden_usage(directory));
         Some(quota_state)
     }
 
     /// The unlinked files and snapshots that count against the quota.
-    pub fn hidden_usage(&self, quota: InodeId) -> QuotaUsage {
+    pub(crate) fn hidden_usage(&self, quota: InodeId) -> QuotaUsage {
         self.hidden_usage.get(&quota).copied().unwrap_or_default()
     }
 
     /// The inodes that make up [`Self::hidden_usage`].
-    pub fn hidden_inodes(&self, quota: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn hidden_inodes(&self, quota: InodeId) -> impl Iterator<Item = InodeId> {
         let count = usize::try_from(self.hidden_usage(quota).names).unwrap_or(usize::MAX);
         let charged = self.hidden_inodes.iter().filter(move |(_, (other, _))| *other == quota);
         charged.map(|(ino, _)| *ino).take(count)
@@ -141,12 +141,12 @@ impl Store {
     }
 
     /// Starts tracking changes of usage for [`Self::take_quota_growth`].
-    pub fn track_quota_growth(&mut self) {
+    pub(crate) fn track_quota_growth(&mut self) {
         self.usage_before = Some(BTreeMap::new());
     }
 
     /// Stops tracking, and returns the quotas that have grown, with their net growth.
-    pub fn take_quota_growth(&mut self) -> Vec<(InodeId, QuotaUsage)> {
+    pub(crate) fn take_quota_growth(&mut self) -> Vec<(InodeId, QuotaUsage)> {
         let before = self.usage_before.take().into_iter().flatten();
         before
             .map(|(quota, before)| (quota, self.quota_usage(quota).saturating_sub(before)))
@@ -154,28 +154,33 @@ impl Store {
             .collect()
     }
 
-    pub fn credit(&self, session: SessionId, quota: InodeId) -> Option<QuotaUsage> {
+    pub(crate) fn credit(&self, session: SessionId, quota: InodeId) -> Option<QuotaUsage> {
         self.credits.get(&(session, quota)).copied()
     }
 
     /// The quotas for which the session has a credit record.
-    pub fn credited_quotas(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn credited_quotas(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
         let all = (session, InodeId(0))..=(session, InodeId(u64::MAX));
         self.credits.range(all).map(|((_, quota), _)| *quota)
     }
 
-    pub fn put_credit(&mut self, session: SessionId, quota: InodeId, credit: Option<QuotaUsage>) {
+    pub(crate) fn put_credit(
+        &mut self,
+        session: SessionId,
+        quota: InodeId,
+        credit: Option<QuotaUsage>,
+    ) {
         self.put(Key::Credit(session, quota), credit.map(Record::Credit));
     }
 
     /// Sessions that hold a write delegation under this quota.
-    pub fn quota_writers(&self, quota: InodeId) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn quota_writers(&self, quota: InodeId) -> impl Iterator<Item = SessionId> {
         let all = (quota, SessionId(0))..=(quota, SessionId(u64::MAX));
         self.quota_writers.range(all).map(|((_, session), _)| *session)
     }
 
     /// The inodes under this quota on which the session holds a write delegation.
-    pub fn delegated_in_quota(
+    pub(crate) fn delegated_in_quota(
         &self,
         quota: InodeId,
         session: SessionId,
@@ -202,7 +207,7 @@ impl Store {
 
     /// Reassigns the inode's write delegation, if any, to the quota that must keep headroom for it.
     /// The quota may have changed since the delegation was granted.
-    pub fn update_delegation_quota(&mut self, ino: InodeId) {
+    pub(crate) fn update_delegation_quota(&mut self, ino: InodeId) {
         let Some(&writer) = self.writers.get(&ino) else { return };
         let quota = if self.has_quotas() { self.quota_of_writer(ino) } else { InodeId(0) };
         if quota != writer.quota {
@@ -222,26 +227,30 @@ impl Store {
     }
 
     /// Marks a quota whose free space may have shrunk.
-    pub fn mark_quota_grown(&mut self, quota: InodeId) {
+    pub(crate) fn mark_quota_grown(&mut self, quota: InodeId) {
         self.grown_quotas.insert(quota);
     }
 
     /// Returns the quotas whose free space may have shrunk since the last call.
-    pub fn take_grown_quotas(&mut self) -> BTreeSet<InodeId> {
+    pub(crate) fn take_grown_quotas(&mut self) -> BTreeSet<InodeId> {
         std::mem::take(&mut self.grown_quotas)
     }
 
-    pub fn has_quotas(&self) -> bool {
+    pub(crate) fn has_quotas(&self) -> bool {
         !self.quotas.is_empty()
     }
 
     /// Directories with a quota.
-    pub fn quotas(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn quotas(&self) -> impl Iterator<Item = InodeId> {
         self.quotas.iter().copied()
     }
 
     /// Updates the usage counters of this directory's quota.
-    pub fn change_quota_usage(&mut self, quota: InodeId, change: impl FnOnce(&mut QuotaUsage)) {
+    pub(crate) fn change_quota_usage(
+        &mut self,
+        quota: InodeId,
+        change: impl FnOnce(&mut QuotaUsage),
+    ) {
         self.note_usage_change(quota);
         self.change_inode(quota, |inode| {
             let Some(directory) = inode.directory_mut() else { return };
@@ -253,7 +262,7 @@ impl Store {
     }
 
     /// The file's link count in each parent directory.
-    pub fn links_by_directory(&self, ino: InodeId) -> Vec<(InodeId, u64)> {
+    pub(crate) fn links_by_directory(&self, ino: InodeId) -> Vec<(InodeId, u64)> {
         match self.inodes.get(ino).map_or(NOWHERE, |inode| inode.linked_in()) {
             SEVERAL => {
                 let names = self.hard_links.range((ino, NOWHERE)..=(ino, SEVERAL));

@@ -18,7 +18,7 @@ use super::packed::{self, PackedFile, PackedSlot, is_packed};
 use super::packed_map::Packed;
 use super::slot::Slot;
 
-pub use dfs_proto::posix::xattr_rules::XATTR_RECORD_BYTES;
+pub(crate) use dfs_proto::posix::xattr_rules::XATTR_RECORD_BYTES;
 
 /// Memory charged for a lock. A constant, because all builds must agree on whether an operation
 /// fits.
@@ -33,11 +33,11 @@ const CHUNK_DISCOUNT: u64 = 64;
 const _: () = assert!(size_of::<Lock>() <= LOCK_BYTES as usize);
 
 /// A name, shared between the entry table and the cookie index.
-pub type NameBytes = Arc<[u8]>;
+pub(crate) type NameBytes = Arc<[u8]>;
 
 /// The key of a record. Its derived `Ord` defines the order of records in a Raft snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
+pub(crate) enum Key {
     Inode(InodeId),
     Entry(InodeId, NameBytes),
     /// The file, and the index of the slot (a 1 MiB section of the file).
@@ -57,7 +57,7 @@ pub enum Key {
 
 /// A record of any table.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Record {
+pub(crate) enum Record {
     Inode(Box<Inode>),
     Entry(Entry),
     Slot(Box<Slot>),
@@ -74,7 +74,7 @@ pub enum Record {
 
 /// A write delegation or locks that a suspended session has lost. See `ops/suspension.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revocation {
+pub(crate) struct Revocation {
     /// The log index of the revocation.
     pub index: u64,
     pub had_locks: bool,
@@ -82,7 +82,7 @@ pub struct Revocation {
 
 /// A write delegation on a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Writer {
+pub(crate) struct Writer {
     /// The holder.
     pub session: SessionId,
     /// The directory whose quota must leave room for the holder's buffered changes; 0 for none.
@@ -93,7 +93,7 @@ pub struct Writer {
 
 /// A directory entry. Its parent and name are in the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub(crate) struct Entry {
     pub ino: InodeId,
     pub cookie: Cookie,
 }
@@ -161,7 +161,7 @@ pub struct Session {
 /// A reply cache entry. It is kept until the client acknowledges it, so that a retry gets the same
 /// reply and is not applied twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome(pub Result<OpReply, Status>);
+pub(crate) struct Outcome(pub Result<OpReply, Status>);
 
 impl Session {
     pub fn digest(&self, id: SessionId) -> u64 {
@@ -196,7 +196,7 @@ impl Session {
 impl Outcome {
     /// Builds the cache entry, omitting the attributes of committed files. A commit may cover many
     /// files, and clients do not cache attributes from the reply to a retry.
-    pub fn of(outcome: &Result<OpReply, Status>) -> Outcome {
+    pub(crate) fn of(outcome: &Result<OpReply, Status>) -> Outcome {
         Outcome(match outcome {
             Ok(OpReply::Committed { outcomes, .. }) => {
                 Ok(OpReply::Committed { outcomes: outcomes.clone(), attributes: Vec::new() })
@@ -211,7 +211,7 @@ impl Outcome {
         256 + files as u64
     }
 
-    pub fn digest(&self, session: SessionId, number: u64) -> u64 {
+    pub(crate) fn digest(&self, session: SessionId, number: u64) -> u64 {
         let digest = Digest::new(DigestKind::Outcome).word(session.0).word(number);
         match &self.0 {
             Err(status) => digest.word(0).word(u64::from(status.number())).end(),
@@ -302,7 +302,7 @@ fn end_with_attributes(digest: Digest, attributes: &Attributes) -> u64 {
 
 impl Record {
     /// The record's contribution to the state hash.
-    pub fn digest(&self, key: &Key) -> u64 {
+    pub(crate) fn digest(&self, key: &Key) -> u64 {
         match (key, self) {
             (Key::Inode(ino), Record::Inode(inode)) => inode.digest(*ino),
             (Key::Entry(directory, name), Record::Entry(entry)) => Digest::new(DigestKind::Entry)
@@ -385,7 +385,7 @@ impl Record {
     }
 
     /// The record's contribution to the usage totals, before its discount.
-    pub fn usage(&self, key: &Key) -> Usage {
+    pub(crate) fn usage(&self, key: &Key) -> Usage {
         let mut usage = Usage { namespace_bytes: self.memory_bytes(key), ..Usage::default() };
         match self {
             Record::Inode(_) => usage.inodes = 1,

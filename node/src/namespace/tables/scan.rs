@@ -23,21 +23,21 @@ use super::store::{IndexState, Store};
 impl Store {
     /// Captures the current state. From now on [`Store::next_captured`] returns its records,
     /// whatever changes in the meantime.
-    pub fn begin_capture(&mut self) {
+    pub(crate) fn begin_capture(&mut self) {
         self.capture = Some(Capture::default());
     }
 
-    pub fn end_capture(&mut self) {
+    pub(crate) fn end_capture(&mut self) {
         self.capture = None;
     }
 
     /// The memory of the old records that are kept.
-    pub fn captured_bytes(&self) -> u64 {
+    pub(crate) fn captured_bytes(&self) -> u64 {
         self.capture.as_ref().map_or(0, |capture| capture.bytes)
     }
 
     /// The next record of the captured state in key order; `None` at the end.
-    pub fn next_captured(&mut self) -> Option<(Key, Record)> {
+    pub(crate) fn next_captured(&mut self) -> Option<(Key, Record)> {
         loop {
             let current = self.first_after(self.capture.as_ref()?.sent.as_ref());
             if let (key, Some(record)) = self.capture.as_mut()?.advance(current)? {
@@ -47,7 +47,7 @@ impl Store {
     }
 
     /// Returns the first record with a greater key. The tables follow the order of [`Key`].
-    pub fn first_after(&self, key: Option<&Key>) -> Option<(Key, Record)> {
+    pub(crate) fn first_after(&self, key: Option<&Key>) -> Option<(Key, Record)> {
         fn next<K: Ord, R>(table: &BTreeMap<K, R>, after: Option<K>) -> Option<(&K, &R)> {
             match after {
                 None => table.first_key_value(),
@@ -165,7 +165,7 @@ fn revocation_row(((id, ino), revocation): (&(SessionId, InodeId), &Revocation))
 /// Checks that need a full scan.
 impl Store {
     /// Every record, in key order.
-    pub fn records(&self) -> impl Iterator<Item = (Key, Record)> {
+    pub(crate) fn records(&self) -> impl Iterator<Item = (Key, Record)> {
         self.inodes
             .after(None)
             .map(inode_row)
@@ -182,7 +182,7 @@ impl Store {
     }
 
     /// Asserts that the usage, hash and indexes agree with the records.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let mut usage = Usage::default();
         let mut discount = 0;
         let mut hash = 0u64;
@@ -305,7 +305,7 @@ mod tests {
 
     impl Store {
         /// Corrupts the usage totals, to test that fsck notices.
-        pub fn skew_for_test(&mut self) {
+        pub(crate) fn skew_for_test(&mut self) {
             self.usage.charged_bytes += 1;
         }
     }

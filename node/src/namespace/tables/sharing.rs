@@ -45,7 +45,7 @@ const INVALIDATED_MAX: usize = 4096;
 
 /// A resolved shared inode: one that is visible in a fork but has no record.
 #[derive(Clone, Copy, Debug)]
-pub struct Shared {
+pub(crate) struct Shared {
     /// The frozen inode that backs it.
     pub frozen: InodeId,
     /// Its parent directory within the fork.
@@ -56,7 +56,7 @@ pub struct Shared {
 
 /// A directory entry with its name and backing inode.
 #[derive(Clone, Copy, Debug)]
-pub struct NamedEntry<'a> {
+pub(crate) struct NamedEntry<'a> {
     pub name: &'a NameBytes,
     pub entry: Entry,
     /// The inode that holds the record. It is frozen if the entry is shared.
@@ -78,34 +78,34 @@ impl<'a> NamedEntry<'a> {
 /// Reading.
 impl Store {
     /// Whether no fork shares entries, so that every inode has a record.
-    pub fn shares_nothing(&self) -> bool {
+    pub(crate) fn shares_nothing(&self) -> bool {
         self.forks.is_empty()
     }
 
     /// Whether any file has several hard links.
-    pub fn has_hard_links(&self) -> bool {
+    pub(crate) fn has_hard_links(&self) -> bool {
         !self.hard_links.is_empty()
     }
 
     /// The directories that have their own record and share entries with a frozen directory.
-    pub fn forks(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn forks(&self) -> impl Iterator<Item = InodeId> {
         self.forks.iter().copied()
     }
 
     /// The next directory that has a record and any private or shared entries.
-    pub fn next_directory(&self, after: InodeId) -> Option<InodeId> {
+    pub(crate) fn next_directory(&self, after: InodeId) -> Option<InodeId> {
         let first = InodeId(after.0.checked_add(1)?);
         let entry = self.all_entries_after(Some((first, NameBytes::default()))).next();
         let fork = self.forks.range(first..).next().copied();
         entry.map(|(directory, ..)| directory).into_iter().chain(fork).min()
     }
 
-    pub fn has_record(&self, ino: InodeId) -> bool {
+    pub(crate) fn has_record(&self, ino: InodeId) -> bool {
         self.inodes.contains(ino)
     }
 
     /// Resolves a shared inode. Returns `None` if the inode has a record or does not exist.
-    pub fn shared(&self, ino: InodeId) -> Option<Shared> {
+    pub(crate) fn shared(&self, ino: InodeId) -> Option<Shared> {
         self.search(ino, |_| {})
     }
 
@@ -135,7 +135,7 @@ impl Store {
     /// directory that was forked. If that directory was itself a fork, the earlier forking had
     /// already broken the links. Returns false for an inode that shares nothing, whose own link
     /// count is authoritative.
-    pub fn has_intact_hard_links(&self, ino: InodeId) -> bool {
+    pub(crate) fn has_intact_hard_links(&self, ino: InodeId) -> bool {
         let has_intact_links = |frozen: InodeId| {
             let frozen = self.own_directory(frozen).and_then(Inode::frozen);
             frozen.is_some_and(|frozen| frozen.hard_links == HardLinks::Here)
@@ -183,7 +183,7 @@ impl Store {
     }
 
     /// A directory's private and shared entries in name order, starting after `after`.
-    pub fn entries_after(
+    pub(crate) fn entries_after(
         &self,
         directory: InodeId,
         after: &[u8],
@@ -198,7 +198,7 @@ impl Store {
     }
 
     /// A directory's private and shared entries in cookie order, starting after `after`.
-    pub fn entries_after_cookie(
+    pub(crate) fn entries_after_cookie(
         &self,
         directory: InodeId,
         after: Cookie,
@@ -214,7 +214,7 @@ impl Store {
     }
 
     /// Returns the inode's backing record and, if the inode is shared, how it was resolved.
-    pub fn find(&self, ino: InodeId) -> Option<(Cow<'_, Inode>, Option<Shared>)> {
+    pub(crate) fn find(&self, ino: InodeId) -> Option<(Cow<'_, Inode>, Option<Shared>)> {
         match self.inodes.get(ino) {
             Some(inode) => Some((inode, None)),
             None => {
@@ -225,7 +225,10 @@ impl Store {
     }
 
     /// The cookie, name and frozen inode of the directory's last shared entry.
-    pub fn last_shared_entry(&self, directory: InodeId) -> Option<(Cookie, NameBytes, InodeId)> {
+    pub(crate) fn last_shared_entry(
+        &self,
+        directory: InodeId,
+    ) -> Option<(Cookie, NameBytes, InodeId)> {
         let (directory_ino, last) = self.shared_entries(directory)?;
         let (name, entry) =
             self.entries.in_cookie_range(directory_ino, Cookie(0), last).next_back()?;
@@ -233,7 +236,7 @@ impl Store {
     }
 
     /// The name of the private entry with the highest cookie.
-    pub fn last_name(&self, directory: InodeId) -> Option<&NameBytes> {
+    pub(crate) fn last_name(&self, directory: InodeId) -> Option<&NameBytes> {
         self.entries
             .in_cookie_range(directory, Cookie(0), Cookie(u64::MAX))
             .next_back()
@@ -241,7 +244,7 @@ impl Store {
     }
 
     /// The distinct directories that link to the inode.
-    pub fn directories_of(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn directories_of(&self, ino: InodeId) -> impl Iterator<Item = InodeId> {
         let linked_in = match self.inodes.get(ino) {
             Some(inode) => inode.linked_in(),
             None => self.shared(ino).map_or(NOWHERE, |shared| shared.parent),
@@ -256,36 +259,36 @@ impl Store {
     }
 
     /// The directory's frozen image, which may be unfinished.
-    pub fn image(&self, directory: InodeId) -> Option<InodeId> {
+    pub(crate) fn image(&self, directory: InodeId) -> Option<InodeId> {
         let sharing = self.own_directory(directory)?.sharing()?;
         Some(sharing.image).filter(|image| *image != NOWHERE)
     }
 
     /// The directory's newest finished image, even if the directory has changed since.
-    pub fn newest_image(&self, directory: InodeId) -> Option<InodeId> {
+    pub(crate) fn newest_image(&self, directory: InodeId) -> Option<InodeId> {
         let all = (directory, NOWHERE)..=(directory, SEVERAL);
         self.images_by_source.range(all).next_back().map(|(_, image)| *image)
     }
 
     /// The directories that have this frozen one as their `image`.
-    pub fn directories_with_image(&self, image: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn directories_with_image(&self, image: InodeId) -> impl Iterator<Item = InodeId> {
         let all = (image, NOWHERE)..=(image, SEVERAL);
         self.images.range(all).map(|(_, directory)| *directory)
     }
 
     /// Whether a frozen directory is only cached as an image, and no fork or frozen parent uses it.
-    pub fn is_unused_image(&self, frozen: InodeId) -> bool {
+    pub(crate) fn is_unused_image(&self, frozen: InodeId) -> bool {
         self.unused_images.contains(&frozen)
     }
 
     /// Whether any of these inodes has a record.
-    pub fn has_records_between(&self, first: InodeId, last: InodeId) -> bool {
+    pub(crate) fn has_records_between(&self, first: InodeId, last: InodeId) -> bool {
         let before = first.0.checked_sub(1).map(InodeId);
         self.inodes.after(before).next().is_some_and(|(ino, _)| ino <= last)
     }
 
     /// The directory's private (unshared) entries in name order.
-    pub fn private_entries(
+    pub(crate) fn private_entries(
         &self,
         directory: InodeId,
     ) -> impl Iterator<Item = (NameBytes, InodeId)> {
@@ -346,7 +349,7 @@ impl Store {
 
     /// Changes an inode in place, and invalidates the cached images and totals that cover it. Does
     /// nothing if the inode has no record.
-    pub fn update_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) {
+    pub(crate) fn update_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) {
         self.invalidate_caches_with(ino);
         let is_changed = self.change_inode(ino, change);
         assert!(
@@ -377,7 +380,7 @@ impl Store {
     }
 
     /// Drops the cached images and totals of the directory and its ancestors.
-    pub fn invalidate_caches(&mut self, mut directory: InodeId) {
+    pub(crate) fn invalidate_caches(&mut self, mut directory: InodeId) {
         // A directory's cache is built from the caches of its subdirectories. The loop can
         // therefore stop at the first directory without a cache: no ancestor's cache includes that
         // directory.
@@ -394,7 +397,7 @@ impl Store {
     }
 
     /// Drops a directory's cached image, but keeps its subtree ID and totals.
-    pub fn release_image(&mut self, directory: InodeId) {
+    pub(crate) fn release_image(&mut self, directory: InodeId) {
         if let Some(image) = self.image(directory) {
             self.change_sharing(directory, |sharing| sharing.image = NOWHERE);
             self.change_refcounts(image, |frozen| frozen.images -= 1);
@@ -402,7 +405,7 @@ impl Store {
     }
 
     /// Updates a directory's [`Sharing`], allocating or freeing it as needed.
-    pub fn change_sharing(&mut self, directory: InodeId, change: impl FnOnce(&mut Sharing)) {
+    pub(crate) fn change_sharing(&mut self, directory: InodeId, change: impl FnOnce(&mut Sharing)) {
         self.change_inode(directory, |inode| {
             let Some(directory) = inode.directory_mut() else { return };
             let mut sharing = directory.sharing.take().unwrap_or_default();
@@ -412,7 +415,7 @@ impl Store {
     }
 
     /// Updates a frozen directory's reference counts. At zero it becomes an orphan and is reaped.
-    pub fn change_refcounts(&mut self, frozen: InodeId, change: impl FnOnce(&mut Frozen)) {
+    pub(crate) fn change_refcounts(&mut self, frozen: InodeId, change: impl FnOnce(&mut Frozen)) {
         self.change_inode(frozen, |inode| {
             let Some(frozen) = inode.frozen_mut() else { return };
             change(frozen);
@@ -423,7 +426,7 @@ impl Store {
     }
 
     /// Adds a reference to an existing chunk.
-    pub fn add_reference(&mut self, hash: ChunkHash) {
+    pub(crate) fn add_reference(&mut self, hash: ChunkHash) {
         let key = Key::Chunk(hash);
         let Some(chunk) = self.chunks.get_mut(&hash) else { return };
         if self.undo.needs_old(&key) {

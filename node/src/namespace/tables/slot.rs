@@ -29,11 +29,11 @@ const _: () = assert!(size_of::<SlotExtent>() + 8 <= EXTENT_BYTES as usize);
 
 /// Reference count deltas per chunk. A command collects them and applies them together, so a chunk
 /// that loses its last reference and gains another is not deleted in between.
-pub type References = BTreeMap<ChunkHash, i64>;
+pub(crate) type References = BTreeMap<ChunkHash, i64>;
 
 /// The content of an extent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Content {
+pub(crate) enum Content {
     Inline(Bytes),
     Chunk {
         hash: ChunkHash,
@@ -46,7 +46,7 @@ pub enum Content {
 
 /// A byte range within a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SlotExtent {
+pub(crate) struct SlotExtent {
     pub start: u32,
     pub length: u32,
     /// Digest of the extent, including its position. Recomputed when a Raft snapshot is loaded.
@@ -57,7 +57,7 @@ pub struct SlotExtent {
 
 /// The extents of a slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Slot {
+pub(crate) struct Slot {
     /// The file's layout counter (`File::layout`) when the slot last changed. Never repeats for a
     /// slot, not even after the slot was freed and created again.
     pub version: u64,
@@ -83,7 +83,7 @@ pub struct Slot {
 
 /// Totals of the reserved extents of a slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reservations {
+pub(crate) struct Reservations {
     pub bytes: u64,
     /// Chunk space that is charged for the reserved extents.
     pub charge: u64,
@@ -93,7 +93,7 @@ pub struct Reservations {
 impl Content {
     /// Returns a subrange. Copies inline data, so that a small remainder does not pin a large
     /// buffer.
-    pub fn part(&self, skip: u32, length: u32) -> Content {
+    pub(crate) fn part(&self, skip: u32, length: u32) -> Content {
         match self {
             Content::Inline(bytes) if skip == 0 && length as usize == bytes.len() => {
                 Content::Inline(bytes.clone())
@@ -109,7 +109,7 @@ impl Content {
     }
 
     /// Returns the content for a part of a patch's range; `None` is a hole.
-    pub fn of_source(source: &Source, skip: u32, length: u32) -> Option<Content> {
+    pub(crate) fn of_source(source: &Source, skip: u32, length: u32) -> Option<Content> {
         match source {
             Source::Hole => None,
             Source::Inline(bytes) => Some(Content::Inline(bytes.clone()).part(skip, length)),
@@ -136,12 +136,12 @@ impl SlotExtent {
         }
     }
 
-    pub fn end(&self) -> u32 {
+    pub(crate) fn end(&self) -> u32 {
         self.start + self.length
     }
 
     /// Whether the extent is only reserved space, which reads as zeros.
-    pub fn is_reserved(&self) -> bool {
+    pub(crate) fn is_reserved(&self) -> bool {
         self.content == Content::Reserved
     }
 
@@ -188,43 +188,43 @@ impl SlotExtent {
 
 impl Slot {
     /// Creates an empty slot for the change that raises the layout counter to `layout`.
-    pub fn new(layout: u64) -> Slot {
+    pub(crate) fn new(layout: u64) -> Slot {
         Slot { version: layout, created_layout: layout, ..Slot::default() }
     }
 
     /// Creates a slot with one extent at its start.
-    pub fn of_extent(length: u32, content: Content) -> Slot {
+    pub(crate) fn of_extent(length: u32, content: Content) -> Slot {
         let extents = vec![SlotExtent::new(0, length, content)];
         let mut slot = Slot { extents, ..Slot::default() };
         slot.recompute_sums();
         slot
     }
 
-    pub fn extents(&self) -> &[SlotExtent] {
+    pub(crate) fn extents(&self) -> &[SlotExtent] {
         &self.extents
     }
 
-    pub fn inline_bytes(&self) -> u64 {
+    pub(crate) fn inline_bytes(&self) -> u64 {
         self.inline_bytes
     }
 
     /// Units of 512 bytes that the slot occupies, in whole pages.
-    pub fn blocks(&self) -> u64 {
+    pub(crate) fn blocks(&self) -> u64 {
         pages::as_blocks(self.pages)
     }
 
     /// Totals of the reserved extents.
-    pub fn reserved(&self) -> Reservations {
+    pub(crate) fn reserved(&self) -> Reservations {
         self.reserved
     }
 
     /// Returns the end of the last extent that is not just reserved space; 0 if there is none.
-    pub fn content_end(&self) -> u32 {
+    pub(crate) fn content_end(&self) -> u32 {
         self.extents.iter().rev().find(|extent| !extent.is_reserved()).map_or(0, SlotExtent::end)
     }
 
     /// Replaces `start..end` by the content, or by a hole.
-    pub fn splice(
+    pub(crate) fn splice(
         &mut self,
         start: u32,
         end: u32,
@@ -279,7 +279,7 @@ impl Slot {
     }
 
     /// An upper bound for the number of extents after splicing this range.
-    pub fn extents_after_splice(&self, start: u32, end: u32) -> usize {
+    pub(crate) fn extents_after_splice(&self, start: u32, end: u32) -> usize {
         let first = self.extents.partition_point(|extent| extent.end() <= start);
         let last = self.extents.partition_point(|extent| extent.start < end);
         let within = &self.extents[first..last];
@@ -310,7 +310,7 @@ impl Slot {
     }
 
     /// A copy without the reserved extents; `None` if it would be empty.
-    pub fn without_reservations(&self) -> Option<Slot> {
+    pub(crate) fn without_reservations(&self) -> Option<Slot> {
         if self.reserved.extents == 0 {
             // The totals stay valid.
             return Some(Slot { is_preallocated: false, ..self.clone() });
@@ -328,7 +328,7 @@ impl Slot {
     }
 
     /// The chunks to which the slot refers, one for each extent.
-    pub fn chunks(&self) -> impl Iterator<Item = ChunkHash> {
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = ChunkHash> {
         self.extents.iter().filter_map(|extent| match extent.content {
             Content::Chunk { hash, .. } => Some(hash),
             _ => None,
@@ -336,7 +336,7 @@ impl Slot {
     }
 
     /// The chunk and length of each extent that has one, if the slot is preallocated.
-    pub fn preallocated_chunk_bytes(&self) -> impl Iterator<Item = (ChunkHash, i64)> {
+    pub(crate) fn preallocated_chunk_bytes(&self) -> impl Iterator<Item = (ChunkHash, i64)> {
         let extents = if self.is_preallocated { &self.extents[..] } else { &[] };
         extents.iter().filter_map(|extent| match extent.content {
             Content::Chunk { hash, .. } => Some((hash, extent.length.into())),
@@ -346,21 +346,21 @@ impl Slot {
 
     /// Makes `start..end` read as zeros: reserved space stays reserved, and the rest becomes a
     /// hole.
-    pub fn zero(&mut self, start: u32, end: u32, references: &mut References) {
+    pub(crate) fn zero(&mut self, start: u32, end: u32, references: &mut References) {
         for (start, end) in self.outside(start, end, SlotExtent::is_reserved) {
             self.splice(start, end, None, references);
         }
     }
 
     /// Like [`Self::zero`], but data becomes reserved space.
-    pub fn zero_keeping_space(&mut self, start: u32, end: u32, references: &mut References) {
+    pub(crate) fn zero_keeping_space(&mut self, start: u32, end: u32, references: &mut References) {
         let holes = self.outside(start, end, |_| true);
         self.splice(start, end, Some(Content::Reserved), references);
         holes.into_iter().for_each(|(start, end)| self.splice(start, end, None, references));
     }
 
     /// Reserves the holes in `start..end`.
-    pub fn reserve(&mut self, start: u32, end: u32, references: &mut References) {
+    pub(crate) fn reserve(&mut self, start: u32, end: u32, references: &mut References) {
         for (start, end) in self.outside(start, end, |_| true) {
             self.splice(start, end, Some(Content::Reserved), references);
         }
@@ -368,7 +368,7 @@ impl Slot {
 
     /// Returns the reserved ranges that remain after a compaction. Ranges merge unless a whole page
     /// separates them, which bounds their number.
-    pub fn reserved_after_compaction(&self) -> Vec<(u32, u32)> {
+    pub(crate) fn reserved_after_compaction(&self) -> Vec<(u32, u32)> {
         let mut runs: Vec<(u32, u32)> = Vec::new();
         for extent in self.extents.iter().filter(|extent| extent.is_reserved()) {
             match runs.last_mut() {
@@ -381,7 +381,7 @@ impl Slot {
 
     /// Returns the number of extents that remain after a compaction. Data extents merge unless a
     /// whole page separates them. Reserved space outside the merged data remains.
-    pub fn extents_after_compaction(&self) -> usize {
+    pub(crate) fn extents_after_compaction(&self) -> usize {
         // `runs` counts the merged extents up to and including the latest data extent.
         // `reserved_runs` counts the merged reserved extents after it.
         let mut runs = 0;
@@ -403,13 +403,13 @@ impl Slot {
     }
 
     /// The number of chunk requests needed to read the slot sequentially.
-    pub fn chunk_runs(&self) -> usize {
+    pub(crate) fn chunk_runs(&self) -> usize {
         let mut last = None;
         self.chunks().filter(|hash| last.replace(*hash) != Some(*hash)).count()
     }
 
     /// Subtracts all references of the slot, before it is removed.
-    pub fn unreference(&self, references: &mut References) {
+    pub(crate) fn unreference(&self, references: &mut References) {
         for hash in self.chunks() {
             *references.entry(hash).or_default() -= 1;
         }
@@ -433,7 +433,7 @@ impl Slot {
     }
 
     /// Recomputes the totals, which Raft snapshots omit.
-    pub fn recompute_sums(&mut self) {
+    pub(crate) fn recompute_sums(&mut self) {
         self.pages = pages_of(&self.extents);
         (self.inline_bytes, self.reserved, self.digest) = (0, Reservations::default(), 0);
         for extent in &mut self.extents {
@@ -445,7 +445,7 @@ impl Slot {
     }
 
     /// Whether a decoded slot satisfies the invariants on which the arithmetic here relies.
-    pub fn is_well_formed(&self) -> bool {
+    pub(crate) fn is_well_formed(&self) -> bool {
         let fits = |extent: &SlotExtent| {
             extent.length > 0
                 && u64::from(extent.start) + u64::from(extent.length) <= limits::SLOT_BYTES
@@ -463,12 +463,12 @@ impl Slot {
             && self.extents.windows(2).all(|pair| pair[0].end() <= pair[1].start)
     }
 
-    pub fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         self.digest
     }
 
     /// Approximate memory that the slot takes.
-    pub fn memory_bytes(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         // The slot without its extents.
         const RECORD_BYTES: u64 = 128;
         RECORD_BYTES + EXTENT_BYTES * self.extents.len() as u64 + self.inline_bytes

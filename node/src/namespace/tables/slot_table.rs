@@ -14,14 +14,14 @@ use super::slot::Slot;
 
 /// The slots of all files.
 #[derive(Debug, Default)]
-pub struct SlotTable {
+pub(crate) struct SlotTable {
     /// The slots with index 0.
     pub(super) first: PackedMap<PackedSlot>,
     later: BTreeMap<(InodeId, u64), Box<Slot>>,
 }
 
 impl SlotTable {
-    pub fn get(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
+    pub(crate) fn get(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
         match index {
             0 => self.first.get(ino),
             _ => self.later.get(&(ino, index)).map(|slot| Cow::Borrowed(&**slot)),
@@ -29,7 +29,7 @@ impl SlotTable {
     }
 
     /// Sets or removes a slot. Returns the old one.
-    pub fn replace(
+    pub(crate) fn replace(
         &mut self,
         ino: InodeId,
         index: u64,
@@ -43,7 +43,7 @@ impl SlotTable {
     }
 
     /// A file's slots, starting at `index`.
-    pub fn of(
+    pub(crate) fn of(
         &self,
         ino: InodeId,
         index: u64,
@@ -54,7 +54,7 @@ impl SlotTable {
     }
 
     /// Slots of all files, after the given one.
-    pub fn all_after(
+    pub(crate) fn all_after(
         &self,
         after: Option<(InodeId, u64)>,
     ) -> impl Iterator<Item = (InodeId, u64, Cow<'_, Slot>)> {

@@ -39,7 +39,7 @@ type IndexedSlot<'a> = (u64, Cow<'a, Slot>);
 /// All tables, with their indexes and totals. Fields marked "Derived" are indexes that can be
 /// rebuilt from the records. `sharing.rs` explains forks, frozen inodes and images.
 #[derive(Debug, Default)]
-pub struct Store {
+pub(crate) struct Store {
     pub(super) inodes: PackedMap<PackedFile>,
     pub(super) entries: EntryTable,
     pub(super) slots: SlotTable,
@@ -111,7 +111,7 @@ pub struct Store {
 /// Changes.
 impl Store {
     /// Sets or removes one record.
-    pub fn put(&mut self, key: Key, record: Option<Record>) {
+    pub(crate) fn put(&mut self, key: Key, record: Option<Record>) {
         let exists = record.is_some();
         if let Some(record) = &record {
             self.hash = self.hash.wrapping_add(record.digest(&key));
@@ -146,7 +146,7 @@ impl Store {
 
     /// Changes an inode in place, without invalidating cached images and totals. Returns whether it
     /// has a record.
-    pub fn change_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> bool {
+    pub(crate) fn change_inode(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> bool {
         let mut change = Some(change);
         self.change_inode_dyn(ino, &mut |inode| change.take().expect("called once")(inode))
     }
@@ -187,7 +187,7 @@ impl Store {
 
     /// Reallocates a few records, without changing them. Returns false once the pass has covered
     /// the tables that grow with the number of small files.
-    pub fn defragment(&mut self, pass: Pass) -> bool {
+    pub(crate) fn defragment(&mut self, pass: Pass) -> bool {
         self.inodes.defragment(pass)
             || self.entries.defragment(pass)
             || self.slots.first.defragment(pass)
@@ -393,7 +393,7 @@ pub(super) struct IndexState {
 }
 
 impl IndexState {
-    pub fn of(inode: &Inode) -> IndexState {
+    pub(crate) fn of(inode: &Inode) -> IndexState {
         let sharing = inode.sharing();
         let is_image = inode.links > 0 && inode.frozen().is_some_and(|frozen| frozen.is_finished);
         IndexState {
@@ -423,13 +423,13 @@ impl IndexState {
 /// Rollback.
 impl Store {
     /// Starts the undo log for a log entry.
-    pub fn begin_entry(&mut self) {
+    pub(crate) fn begin_entry(&mut self) {
         (self.undo.is_active, self.undo.usage, self.undo.hash) = (true, self.usage, self.hash);
         self.undo.discount = self.discount;
     }
 
     /// Keeps the log entry's changes and clears the undo log.
-    pub fn end_entry(&mut self) {
+    pub(crate) fn end_entry(&mut self) {
         self.undo.is_active = false;
         self.undo.changed.clear();
         self.undo.changed.shrink_to(undo::RETAINED_CAPACITY);
@@ -437,7 +437,7 @@ impl Store {
 
     /// Restores the state from before the log entry. Returns false if that is impossible because a
     /// panic interrupted a table update.
-    pub fn undo_entry(&mut self) -> bool {
+    pub(crate) fn undo_entry(&mut self) -> bool {
         if self.undo.is_changing {
             return false;
         }
@@ -458,56 +458,66 @@ impl Store {
 
 /// Shorthands for changes.
 impl Store {
-    pub fn put_inode(&mut self, ino: InodeId, inode: Inode) {
+    pub(crate) fn put_inode(&mut self, ino: InodeId, inode: Inode) {
         self.put(Key::Inode(ino), Some(Record::Inode(Box::new(inode))));
     }
 
-    pub fn put_entry(&mut self, directory: InodeId, name: &[u8], entry: Option<Entry>) {
+    pub(crate) fn put_entry(&mut self, directory: InodeId, name: &[u8], entry: Option<Entry>) {
         self.put(Key::Entry(directory, name.into()), entry.map(Record::Entry));
     }
 
     /// Adds an entry that shares the allocation of its name with another directory.
-    pub fn put_entry_sharing_name(&mut self, directory: InodeId, name: NameBytes, entry: Entry) {
+    pub(crate) fn put_entry_sharing_name(
+        &mut self,
+        directory: InodeId,
+        name: NameBytes,
+        entry: Entry,
+    ) {
         self.put(Key::Entry(directory, name), Some(Record::Entry(entry)));
     }
 
-    pub fn put_slot(&mut self, ino: InodeId, index: u64, slot: Option<Slot>) {
+    pub(crate) fn put_slot(&mut self, ino: InodeId, index: u64, slot: Option<Slot>) {
         self.put(Key::Slot(ino, index), slot.map(|slot| Record::Slot(Box::new(slot))));
     }
 
-    pub fn put_chunk(&mut self, hash: ChunkHash, chunk: Option<ChunkRecord>) {
+    pub(crate) fn put_chunk(&mut self, hash: ChunkHash, chunk: Option<ChunkRecord>) {
         self.put(Key::Chunk(hash), chunk.map(Record::Chunk));
     }
 
-    pub fn put_session(&mut self, id: SessionId, session: Option<Session>) {
+    pub(crate) fn put_session(&mut self, id: SessionId, session: Option<Session>) {
         self.put(Key::Session(id), session.map(Record::Session));
     }
 
-    pub fn put_outcome(&mut self, id: SessionId, number: u64, outcome: Option<Outcome>) {
+    pub(crate) fn put_outcome(&mut self, id: SessionId, number: u64, outcome: Option<Outcome>) {
         self.put(
             Key::Outcome(id, number),
             outcome.map(|outcome| Record::Outcome(Box::new(outcome))),
         );
     }
 
-    pub fn put_writer(&mut self, ino: InodeId, session: Option<SessionId>) {
+    pub(crate) fn put_writer(&mut self, ino: InodeId, session: Option<SessionId>) {
         let quota = || if self.has_quotas() { self.quota_of_writer(ino) } else { InodeId(0) };
         let writer = |session| Writer { session, quota: quota(), keeps_paths_open: false };
         self.put(Key::Writer(ino), session.map(writer).map(Record::Writer));
     }
 
-    pub fn keep_paths_open(&mut self, directory: InodeId) {
+    pub(crate) fn keep_paths_open(&mut self, directory: InodeId) {
         let Some(&writer) = self.writers.get(&directory) else { return };
         let writer = Writer { keeps_paths_open: true, ..writer };
         self.put(Key::Writer(directory), Some(Record::Writer(writer)));
     }
 
-    pub fn put_revocation(&mut self, session: SessionId, ino: InodeId, record: Option<Revocation>) {
+    pub(crate) fn put_revocation(
+        &mut self,
+        session: SessionId,
+        ino: InodeId,
+        record: Option<Revocation>,
+    ) {
         self.put(Key::Revocation(session, ino), record.map(Record::Revocation));
     }
 
     /// Sets or removes the locks of an inode. An empty table is not stored.
-    pub fn put_locks(&mut self, ino: InodeId, table: Option<LockTable>) {
+    pub(crate) fn put_locks(&mut self, ino: InodeId, table: Option<LockTable>) {
         let table = table.filter(|table| !table.is_empty());
         if table.is_some() || self.locks.contains_key(&ino) {
             self.put(Key::Locks(ino), table.map(|table| Record::Locks(Box::new(table))));
@@ -517,16 +527,16 @@ impl Store {
 
 /// Extended attributes.
 impl Store {
-    pub fn put_xattr(&mut self, ino: InodeId, name: &[u8], value: Option<&[u8]>) {
+    pub(crate) fn put_xattr(&mut self, ino: InodeId, name: &[u8], value: Option<&[u8]>) {
         self.put(Key::Xattr(ino, name.into()), value.map(|value| Record::Xattr(value.into())));
     }
 
-    pub fn xattr(&self, ino: InodeId, name: &[u8]) -> Option<&[u8]> {
+    pub(crate) fn xattr(&self, ino: InodeId, name: &[u8]) -> Option<&[u8]> {
         self.xattrs.get(&(self.backing_ino(ino), NameBytes::from(name))).map(|value| &**value)
     }
 
     /// The extended attributes of one inode, sorted by name.
-    pub fn xattrs(&self, ino: InodeId) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(crate) fn xattrs(&self, ino: InodeId) -> impl Iterator<Item = (&[u8], &[u8])> {
         let ino = self.backing_ino(ino);
         // No attribute has an empty name.
         self.xattrs
@@ -536,12 +546,12 @@ impl Store {
     }
 
     /// The total sizes of the inode's extended attributes.
-    pub fn xattr_sums(&self, ino: InodeId) -> XattrSums {
+    pub(crate) fn xattr_sums(&self, ino: InodeId) -> XattrSums {
         self.xattr_sums.of(self.backing_ino(ino))
     }
 
     /// The flags that the inode must have according to its extended attributes.
-    pub fn xattr_flags(&self, ino: InodeId) -> XattrFlags {
+    pub(crate) fn xattr_flags(&self, ino: InodeId) -> XattrFlags {
         if self.xattr_sums(ino) == XattrSums::default() {
             return XattrFlags::default();
         }
@@ -555,31 +565,31 @@ impl Store {
 /// Reading.
 impl Store {
     /// The totals before [`Self::discount`]. `Namespace::usage` gives those that count.
-    pub fn undiscounted_usage(&self) -> Usage {
+    pub(crate) fn undiscounted_usage(&self) -> Usage {
         self.usage
     }
 
     /// See `Record::discount`.
-    pub fn discount(&self) -> u64 {
+    pub(crate) fn discount(&self) -> u64 {
         self.discount
     }
 
-    pub fn compression_saving(&self) -> u64 {
+    pub(crate) fn compression_saving(&self) -> u64 {
         self.compression_saving
     }
 
-    pub fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
     /// Returns the inode. For a fork's shared inode this is the frozen record, whose parent and
     /// link count differ; use `Namespace::attributes` and `Namespace::parent` for those.
-    pub fn inode(&self, ino: InodeId) -> Option<Cow<'_, Inode>> {
+    pub(crate) fn inode(&self, ino: InodeId) -> Option<Cow<'_, Inode>> {
         self.find(ino).map(|(inode, _)| inode)
     }
 
     /// Like [`Store::inode`], for directories only. They are never packed, so they can be borrowed.
-    pub fn directory(&self, ino: InodeId) -> Option<&Inode> {
+    pub(crate) fn directory(&self, ino: InodeId) -> Option<&Inode> {
         self.own_directory(ino).or_else(|| self.own_directory(self.shared(ino)?.frozen))
     }
 
@@ -588,7 +598,7 @@ impl Store {
         self.inodes.get_unpacked(ino).filter(|inode| inode.is_directory())
     }
 
-    pub fn entry(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
+    pub(crate) fn entry(&self, directory: InodeId, name: &[u8]) -> Option<Entry> {
         self.entries.get(directory, name).or_else(|| {
             let (base, last) = self.shared_entries(directory)?;
             let entry = self.entries.get(base, name).filter(|entry| entry.cookie <= last)?;
@@ -596,17 +606,21 @@ impl Store {
         })
     }
 
-    pub fn slot(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
+    pub(crate) fn slot(&self, ino: InodeId, index: u64) -> Option<Cow<'_, Slot>> {
         self.slots.get(self.backing_ino(ino), index)
     }
 
     /// The inode's slots, starting at `index`.
-    pub fn slots_from(&self, ino: InodeId, index: u64) -> impl Iterator<Item = IndexedSlot<'_>> {
+    pub(crate) fn slots_from(
+        &self,
+        ino: InodeId,
+        index: u64,
+    ) -> impl Iterator<Item = IndexedSlot<'_>> {
         self.own_slots_from(self.backing_ino(ino), index)
     }
 
     /// Like [`Store::slots_from`], but does not resolve a shared inode to its frozen record.
-    pub fn own_slots_from(
+    pub(crate) fn own_slots_from(
         &self,
         ino: InodeId,
         index: u64,
@@ -614,25 +628,25 @@ impl Store {
         self.slots.of(ino, index)
     }
 
-    pub fn last_own_slot(&self, ino: InodeId) -> Option<u64> {
+    pub(crate) fn last_own_slot(&self, ino: InodeId) -> Option<u64> {
         self.slots.of(ino, 0).next_back().map(|(index, _)| index)
     }
 
-    pub fn chunk(&self, hash: &ChunkHash) -> Option<&ChunkRecord> {
+    pub(crate) fn chunk(&self, hash: &ChunkHash) -> Option<&ChunkRecord> {
         self.chunks.get(hash)
     }
 
     /// Whether a preallocated slot refers to the chunk.
-    pub fn is_preallocated(&self, hash: &ChunkHash) -> bool {
+    pub(crate) fn is_preallocated(&self, hash: &ChunkHash) -> bool {
         self.preallocated.used(hash) > 0
     }
 
-    pub fn preallocated(&self) -> &PreallocatedIndex {
+    pub(crate) fn preallocated(&self) -> &PreallocatedIndex {
         &self.preallocated
     }
 
     /// Chunks after the given one, sorted by hash.
-    pub fn chunks_after(
+    pub(crate) fn chunks_after(
         &self,
         after: Option<ChunkHash>,
     ) -> impl Iterator<Item = (ChunkHash, &ChunkRecord)> {
@@ -640,17 +654,17 @@ impl Store {
     }
 
     /// Counts of the chunks that list this node as a holder.
-    pub fn held_by(&self, node: NodeId) -> HolderCounts {
+    pub(crate) fn held_by(&self, node: NodeId) -> HolderCounts {
         self.holders.of(node)
     }
 
     /// The memory charged for all recorded replicas.
-    pub fn held_bytes(&self) -> u64 {
+    pub(crate) fn held_bytes(&self) -> u64 {
         self.holders.bytes
     }
 
     /// Slots of all files, after the given one.
-    pub fn all_slots_after(
+    pub(crate) fn all_slots_after(
         &self,
         after: Option<(InodeId, u64)>,
     ) -> impl Iterator<Item = (InodeId, u64, Cow<'_, Slot>)> {
@@ -658,7 +672,7 @@ impl Store {
     }
 
     /// Entries of all directories, after the given one.
-    pub fn all_entries_after(
+    pub(crate) fn all_entries_after(
         &self,
         after: Option<(InodeId, NameBytes)>,
     ) -> impl Iterator<Item = (InodeId, &NameBytes, Entry)> {
@@ -666,93 +680,96 @@ impl Store {
     }
 
     /// Whether the indexes of orphans and of truncated files agree with the inode.
-    pub fn indexes_agree(&self, ino: InodeId, inode: &Inode) -> bool {
+    pub(crate) fn indexes_agree(&self, ino: InodeId, inode: &Inode) -> bool {
         let IndexState { is_orphan, is_truncated, .. } = IndexState::of(inode);
         self.orphans.contains(&ino) == is_orphan && self.truncations.contains(&ino) == is_truncated
     }
 
-    pub fn session(&self, id: SessionId) -> Option<&Session> {
+    pub(crate) fn session(&self, id: SessionId) -> Option<&Session> {
         self.sessions.get(&id)
     }
 
-    pub fn sessions(&self) -> impl ExactSizeIterator<Item = (SessionId, &Session)> {
+    pub(crate) fn sessions(&self) -> impl ExactSizeIterator<Item = (SessionId, &Session)> {
         self.sessions.iter().map(|(id, session)| (*id, session))
     }
 
-    pub fn outcome(&self, id: SessionId, number: u64) -> Option<&Outcome> {
+    pub(crate) fn outcome(&self, id: SessionId, number: u64) -> Option<&Outcome> {
         self.outcomes.get(&(id, number)).map(|outcome| &**outcome)
     }
 
     /// The number of outcomes that are stored for all sessions.
-    pub fn outcomes_total(&self) -> usize {
+    pub(crate) fn outcomes_total(&self) -> usize {
         self.outcomes.len()
     }
 
     /// The request numbers below `below` whose outcomes are stored.
-    pub fn outcomes_below(&self, id: SessionId, below: u64) -> Vec<u64> {
+    pub(crate) fn outcomes_below(&self, id: SessionId, below: u64) -> Vec<u64> {
         self.outcomes.range((id, 0)..(id, below)).map(|((_, number), _)| *number).collect()
     }
 
-    pub fn writer(&self, ino: InodeId) -> Option<SessionId> {
+    pub(crate) fn writer(&self, ino: InodeId) -> Option<SessionId> {
         self.writers.get(&ino).map(|writer| writer.session)
     }
 
-    pub fn keeps_paths_open(&self, directory: InodeId) -> bool {
+    pub(crate) fn keeps_paths_open(&self, directory: InodeId) -> bool {
         self.writers.get(&directory).is_some_and(|writer| writer.keeps_paths_open)
     }
 
     /// All write delegations.
-    pub fn writers(&self) -> impl Iterator<Item = (InodeId, SessionId)> {
+    pub(crate) fn writers(&self) -> impl Iterator<Item = (InodeId, SessionId)> {
         self.writers.iter().map(|(&ino, writer)| (ino, writer.session))
     }
 
-    pub fn revocations(&self, session: SessionId) -> impl Iterator<Item = (InodeId, Revocation)> {
+    pub(crate) fn revocations(
+        &self,
+        session: SessionId,
+    ) -> impl Iterator<Item = (InodeId, Revocation)> {
         let all = (session, InodeId(0))..=(session, InodeId(u64::MAX));
         self.revocations.range(all).map(|((_, ino), revocation)| (*ino, *revocation))
     }
 
-    pub fn is_revoked(&self, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn is_revoked(&self, session: SessionId, ino: InodeId) -> bool {
         self.revocations.contains_key(&(session, ino))
     }
 
     /// Sessions that hold at least one write delegation.
-    pub fn writing_sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn writing_sessions(&self) -> impl Iterator<Item = SessionId> {
         self.delegated_inodes.keys().copied()
     }
 
     /// The inodes on which the session holds a write delegation.
-    pub fn written_by(&self, session: SessionId) -> Option<&BTreeSet<InodeId>> {
+    pub(crate) fn written_by(&self, session: SessionId) -> Option<&BTreeSet<InodeId>> {
         self.delegated_inodes.get(&session)
     }
 
-    pub fn locks(&self, ino: InodeId) -> Option<&LockTable> {
+    pub(crate) fn locks(&self, ino: InodeId) -> Option<&LockTable> {
         self.locks.get(&ino).map(|table| &**table)
     }
 
-    pub fn lock_index(&self) -> &LockIndex {
+    pub(crate) fn lock_index(&self) -> &LockIndex {
         &self.lock_index
     }
 
-    pub fn orphans_after(&self, after: Option<InodeId>) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn orphans_after(&self, after: Option<InodeId>) -> impl Iterator<Item = InodeId> {
         self.orphans.range((after.map_or(Unbounded, Excluded), Unbounded)).copied()
     }
 
-    pub fn truncations(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn truncations(&self) -> impl Iterator<Item = InodeId> {
         self.truncations.iter().copied()
     }
 
     /// Cached images that no fork or frozen parent uses.
-    pub fn unused_images(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn unused_images(&self) -> impl Iterator<Item = InodeId> {
         self.unused_images.iter().copied()
     }
 
     /// The `.snap` directories with an inode number above `after`.
-    pub fn snap_dirs_after(&self, after: InodeId) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn snap_dirs_after(&self, after: InodeId) -> impl Iterator<Item = InodeId> {
         self.snap_dirs.range((Excluded(after), Unbounded)).copied()
     }
 
     /// The inodes in `first..=last` that have locks.
-    pub fn locked_between(&self, first: InodeId, last: InodeId) -> Vec<InodeId> {
+    pub(crate) fn locked_between(&self, first: InodeId, last: InodeId) -> Vec<InodeId> {
         self.locks.range(first..=last).map(|(ino, _)| *ino).collect()
     }
 }

@@ -8,7 +8,7 @@ pub(super) const RETAINED_CAPACITY: usize = 4096;
 
 /// The information needed to restore the tables to the start of the current log entry.
 #[derive(Debug, Default)]
-pub struct Undo {
+pub(crate) struct Undo {
     /// Whether an entry is being applied that may have to be undone.
     pub(super) is_active: bool,
     /// The changed keys in order, each with its old record, or `None` if it did not exist.

@@ -119,7 +119,7 @@ fn name(text: &str) -> Name {
 
 impl World {
     /// A cluster at the newest protocol level.
-    pub fn new() -> World {
+    pub(crate) fn new() -> World {
         World::with_limits(SpaceLimits::default())
     }
 
@@ -128,7 +128,7 @@ impl World {
     }
 
     /// A cluster that still has a node of the previous release.
-    pub fn at_oldest_level() -> World {
+    pub(crate) fn at_oldest_level() -> World {
         World::start(SpaceLimits::default(), Level::OLDEST)
     }
 
@@ -147,7 +147,7 @@ impl World {
         world
     }
 
-    pub fn apply(&mut self, command: Command) -> Result<OpReply, Status> {
+    pub(crate) fn apply(&mut self, command: Command) -> Result<OpReply, Status> {
         self.apply_at(self.namespace.level(), command)
     }
 
@@ -179,12 +179,12 @@ impl World {
         })
     }
 
-    pub fn op(&mut self, op: Op) -> Result<OpReply, Status> {
+    pub(crate) fn op(&mut self, op: Op) -> Result<OpReply, Status> {
         self.op_of(SESSION, op)
     }
 
     /// Runs an operation for `session`, retrying while it returns `Unfinished`.
-    pub fn op_of(&mut self, session: SessionId, op: Op) -> Result<OpReply, Status> {
+    pub(crate) fn op_of(&mut self, session: SessionId, op: Op) -> Result<OpReply, Status> {
         let mut outcome = self.op_once_of(session, op);
         while outcome == Err(Status::Unfinished) {
             outcome = self.repeat();
@@ -207,7 +207,7 @@ impl World {
     }
 
     /// Resends the last request.
-    pub fn repeat(&mut self) -> Result<OpReply, Status> {
+    pub(crate) fn repeat(&mut self) -> Result<OpReply, Status> {
         self.apply(self.last_request.clone().unwrap())
     }
 
@@ -233,7 +233,7 @@ impl World {
     }
 
     /// Raises the cluster to the newest protocol level.
-    pub fn raise_level(&mut self) {
+    pub(crate) fn raise_level(&mut self) {
         let raise = Raise { level: Level::OWN, epoch: self.namespace.map().epoch };
         self.apply(Command::Raise(raise)).unwrap();
     }
@@ -243,7 +243,7 @@ impl World {
     }
 
     /// The next inode number that the session may use. It takes a block of them if necessary.
-    pub fn next_inode(&mut self, session: SessionId) -> InodeId {
+    pub(crate) fn next_inode(&mut self, session: SessionId) -> InodeId {
         let state = self.namespace.session(session).unwrap();
         let (last, bytes) = (state.last_inode, state.reserved);
         if let Some(block) = state.blocks.iter().find(|block| block.last > last) {
@@ -298,7 +298,7 @@ impl World {
     }
 
     /// Creates an inode with this mode and umask.
-    pub fn create_with(
+    pub(crate) fn create_with(
         &mut self,
         parent: InodeId,
         text: &str,
@@ -324,11 +324,11 @@ impl World {
         }
     }
 
-    pub fn file(&mut self, text: &str) -> InodeId {
+    pub(crate) fn file(&mut self, text: &str) -> InodeId {
         self.create(ROOT, text, NewKind::File).unwrap().ino
     }
 
-    pub fn directory(&mut self, parent: InodeId, text: &str) -> InodeId {
+    pub(crate) fn directory(&mut self, parent: InodeId, text: &str) -> InodeId {
         self.create(parent, text, NewKind::Directory).unwrap().ino
     }
 
@@ -358,11 +358,11 @@ impl World {
         }
     }
 
-    pub fn attributes(&self, ino: InodeId) -> Attributes {
+    pub(crate) fn attributes(&self, ino: InodeId) -> Attributes {
         self.namespace.attributes(ino).unwrap()
     }
 
-    pub fn set_attributes(
+    pub(crate) fn set_attributes(
         &mut self,
         ino: InodeId,
         set: SetAttributes,
@@ -380,7 +380,12 @@ impl World {
 
 /// File data.
 impl World {
-    pub fn write(&mut self, ino: InodeId, at: WriteAt, bytes: &[u8]) -> Result<Attributes, Status> {
+    pub(crate) fn write(
+        &mut self,
+        ino: InodeId,
+        at: WriteAt,
+        bytes: &[u8],
+    ) -> Result<Attributes, Status> {
         self.patch(ino, vec![inline_patch(at, bytes)], Vec::new())
     }
 

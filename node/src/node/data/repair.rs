@@ -123,7 +123,7 @@ pub(crate) fn free_bytes(io: &Io, chunks: &ChunkStore, namespace: &Namespace) ->
 }
 
 impl Repair {
-    pub fn new(rate: Option<u64>) -> Self {
+    pub(crate) fn new(rate: Option<u64>) -> Self {
         Repair {
             planner: Planner::default(),
             announcements: Announcements::default(),
@@ -143,7 +143,7 @@ impl Repair {
     }
 
     /// When [`Self::advance`] has something to do.
-    pub fn next_deadline(&self, io: &Io, metadata: &MetadataStore) -> Time {
+    pub(crate) fn next_deadline(&self, io: &Io, metadata: &MetadataStore) -> Time {
         if !may_repair(io, metadata) {
             return Time::NEVER;
         }
@@ -161,7 +161,7 @@ impl Repair {
     }
 
     /// Starts no pull before `until`.
-    pub fn delay_pulls(&mut self, until: Time) {
+    pub(crate) fn delay_pulls(&mut self, until: Time) {
         self.pull_after = self.pull_after.max(until);
     }
 
@@ -174,7 +174,7 @@ impl Repair {
     }
 
     /// Whether another node may pull `length` bytes now. Also tells it of client traffic here.
-    pub fn admit_pull(&mut self, io: &mut Io, puller: NodeId, length: u64) -> bool {
+    pub(crate) fn admit_pull(&mut self, io: &mut Io, puller: NodeId, length: u64) -> bool {
         if self.pacing.should_notify(io.now, puller) {
             let request = Request::PaceRebalancing;
             io.request(puller, request, Purpose::Ignored, limits::ATTEMPT_TIMEOUT);
@@ -196,12 +196,17 @@ impl Repair {
     }
 
     /// Whether this node has announced a replica that the log does not record yet.
-    pub fn is_announced(&self, hash: ChunkHash, upload_id: UploadId) -> bool {
+    pub(crate) fn is_announced(&self, hash: ChunkHash, upload_id: UploadId) -> bool {
         self.announcements.contains(&(hash, upload_id))
     }
 
     /// Does one event loop iteration's worth of scanning, pulling and announcing.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, chunks: &mut ChunkStore) {
+    pub(crate) fn advance(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        chunks: &mut ChunkStore,
+    ) {
         if !may_repair(io, metadata) {
             return;
         }
@@ -275,7 +280,7 @@ impl Repair {
     /// entries that the snapshot covers. Those entries may have recorded replicas that this node
     /// does not have, so it checks its store. They may also have reported lost replicas, so it
     /// schedules a repair scan.
-    pub fn on_snapshot(&mut self, now: Time) {
+    pub(crate) fn on_snapshot(&mut self, now: Time) {
         self.snapshot_check_cursor = Some(None);
         self.planner.schedule_rescan(now);
     }
@@ -318,7 +323,12 @@ impl Repair {
     }
 
     /// Queues replication orders: the leader's for a data node, or those of a shedding node.
-    pub fn on_orders(&mut self, io: &Io, metadata: &MetadataStore, orders: Vec<ReplicationOrder>) {
+    pub(crate) fn on_orders(
+        &mut self,
+        io: &Io,
+        metadata: &MetadataStore,
+        orders: Vec<ReplicationOrder>,
+    ) {
         if !metadata.has_namespace(io) {
             // If the cluster map has just changed, drop the old orders now. Otherwise `advance`
             // would notice the change later and drop these new orders along with them.
@@ -414,7 +424,7 @@ impl Repair {
     }
 
     /// Stores and announces a pulled chunk.
-    pub fn on_pulled(
+    pub(crate) fn on_pulled(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,
@@ -475,7 +485,7 @@ impl Repair {
         }
     }
 
-    pub fn on_pull_failed(&mut self, now: Time, hash: ChunkHash, failure: &Failure) {
+    pub(crate) fn on_pull_failed(&mut self, now: Time, hash: ChunkHash, failure: &Failure) {
         let Some(pull) = self.end_pull(&hash) else { return };
         self.planner.schedule_rescan(now);
         match failure.status {
@@ -502,20 +512,20 @@ impl Repair {
 
     /// Corrects a false chunk length in the namespace, by announcing the local replica again. The
     /// resulting log entry carries the true length.
-    pub fn correct_length(&mut self, placed: &PlacedChunk) {
+    pub(crate) fn correct_length(&mut self, placed: &PlacedChunk) {
         self.announce_held(placed.hash, placed.upload_id, placed.length);
     }
 
     /// Queues a task that announces a locally stored chunk under the upload ID that the log
     /// records.
-    pub fn announce_held(&mut self, hash: ChunkHash, upload_id: UploadId, length: u32) {
+    pub(crate) fn announce_held(&mut self, hash: ChunkHash, upload_id: UploadId, length: u32) {
         let (holders, replicas) = Default::default();
         self.planner.put_back(Task { hash, upload_id, length, holders, replicas });
     }
 
     /// Announces a recorded replica again, to report its size. Half of the queue is left to repair;
     /// the next audit makes up for a report that does not fit.
-    pub fn announce_size(&mut self, now: Time, hash: ChunkHash, upload_id: UploadId) {
+    pub(crate) fn announce_size(&mut self, now: Time, hash: ChunkHash, upload_id: UploadId) {
         if self.announcements.len() < limits::REPAIR_ANNOUNCED_MAX / 2 {
             self.announcements.add(now, (hash, upload_id));
         }
@@ -524,12 +534,12 @@ impl Repair {
     /// Called on a data node after an audit reply that reflects the log up to `index`. An announced
     /// replica is protected from deletion until the leader knows of it. This call ends the
     /// protection for the announcements logged up to `index`.
-    pub fn on_audited(&mut self, index: u64) {
+    pub(crate) fn on_audited(&mut self, index: u64) {
         self.announcements.on_applied(index);
     }
 
     /// On the leader: the number of this node's chunks that only draining nodes have.
-    pub fn only_on(&self, node: NodeId) -> Option<u64> {
+    pub(crate) fn only_on(&self, node: NodeId) -> Option<u64> {
         self.planner.only_on(node)
     }
 
@@ -575,28 +585,28 @@ impl Repair {
     }
 
     /// Called when the leader has logged the announced replicas, at or before `index`.
-    pub fn on_announced(&mut self, index: u64) {
+    pub(crate) fn on_announced(&mut self, index: u64) {
         self.announcements.on_answer(index);
     }
 
     /// Repeats pending announcements after an election. If this node was the leader, the log entry
     /// that it proposed for them may have been lost.
-    pub fn on_new_leader(&mut self, now: Time) {
+    pub(crate) fn on_new_leader(&mut self, now: Time) {
         self.announcements.on_new_leader(now);
     }
 
-    pub fn on_announcing_failed(&mut self, now: Time) {
+    pub(crate) fn on_announcing_failed(&mut self, now: Time) {
         self.announcements.on_failure(now + limits::LEADER_RETRY);
     }
 
     /// Called when `count` replicas were lost. Starts a scan to find out whether this node should
     /// replace them.
-    pub fn on_replicas_lost(&mut self, now: Time, count: u64) {
+    pub(crate) fn on_replicas_lost(&mut self, now: Time, count: u64) {
         self.planner.on_replicas_lost(now, count);
     }
 
     /// Called for each chunk in a client's commit.
-    pub fn on_committed(&mut self, now: Time, namespace: &Namespace, claim: &ChunkClaim) {
+    pub(crate) fn on_committed(&mut self, now: Time, namespace: &Namespace, claim: &ChunkClaim) {
         let Some(chunk) = namespace.placed_chunk(&claim.hash) else { return };
         self.planner.on_committed(now, namespace.map(), &chunk);
         // Each machine that writes the same data adds a replica, for which no space is charged.
@@ -608,7 +618,7 @@ impl Repair {
     }
 
     /// Extends the wait for dead members by the time for which this process was paused.
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.needed_since.values_mut().for_each(|since| *since = *since + pause);
     }
 
@@ -628,19 +638,19 @@ impl Repair {
 
     /// Whether some chunks that only draining nodes have fit on no other node, under the map
     /// of this epoch.
-    pub fn has_stranded_chunks(&self, epoch: Epoch) -> bool {
+    pub(crate) fn has_stranded_chunks(&self, epoch: Epoch) -> bool {
         self.planner.epoch() == epoch && self.planner.risks().stranded > 0
     }
 
     /// Whether a scan has looked for needed replicas in the store, and the log records them all.
-    pub fn has_announced_all(&self) -> bool {
+    pub(crate) fn has_announced_all(&self) -> bool {
         self.planner.backlog().is_some()
             && !self.planner.has_tasks()
             && self.announcements.len() == 0
     }
 
     /// Whether replicas are missing, and no node has space for any of them.
-    pub fn is_out_of_space(&self) -> bool {
+    pub(crate) fn is_out_of_space(&self) -> bool {
         let blocked = self.planner.risks().blocked;
         let is_stuck = |backlog: Backlog| backlog.weak <= backlog.lost + blocked;
         blocked > 0 && self.planner.backlog().is_some_and(is_stuck)
@@ -648,13 +658,13 @@ impl Repair {
 
     /// Whether all chunks are fully replicated, in two zones where possible. Chunks with no live
     /// replica are ignored, because repair cannot restore them.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.planner.backlog().is_some_and(|backlog| backlog.weak <= backlog.lost)
             && self.planner.risks().spreading == 0
     }
 
     /// Whether the dead member `node` may hold the only replica of a chunk.
-    pub fn may_need(&self, namespace: &Namespace, node: NodeId) -> bool {
+    pub(crate) fn may_need(&self, namespace: &Namespace, node: NodeId) -> bool {
         namespace.chunks_on(node) > 0
             && self.planner.backlog().is_none_or(|backlog| backlog.lost > 0)
     }
@@ -677,7 +687,7 @@ impl Repair {
     }
 
     /// Problems from the last scan that repair cannot fix.
-    pub fn findings(&self) -> Findings {
+    pub(crate) fn findings(&self) -> Findings {
         let risks = self.planner.risks();
         let mut findings = Findings::default();
         findings.unavailable_chunks = risks.unavailable;
@@ -687,7 +697,7 @@ impl Repair {
     }
 
     /// The cluster's repair backlog, as of this node's last scan.
-    pub fn report(&self) -> RepairReport {
+    pub(crate) fn report(&self) -> RepairReport {
         let Some(backlog) = self.planner.backlog() else {
             return RepairReport {
                 weak_chunks: self.planner.weak_so_far(),
@@ -708,7 +718,7 @@ impl Repair {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.planner.check_invariants();
         self.announcements.check_invariants();
         assert_eq!(

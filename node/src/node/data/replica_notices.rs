@@ -33,7 +33,7 @@ const NOTICES_MAX: usize = 1 << 16;
 
 /// A chunk, and the data nodes that a log entry names as its holders.
 #[derive(Clone, Debug)]
-pub struct ReplicaNotice {
+pub(crate) struct ReplicaNotice {
     hash: ChunkHash,
     nodes: Vec<NodeId>,
     /// Whether this comes from a client's chunk claim.
@@ -42,7 +42,7 @@ pub struct ReplicaNotice {
 
 /// The queue of unsent notices.
 #[derive(Debug, Default)]
-pub struct ReplicaNotices {
+pub(crate) struct ReplicaNotices {
     /// Oldest first.
     queue: VecDeque<(Time, ReplicaNotice)>,
     /// Whether to send the notices without the usual delay. Set when a claim was rejected because
@@ -53,7 +53,7 @@ pub struct ReplicaNotices {
 
 impl ReplicaNotices {
     /// Called when a claim was applied, whether it was accepted or refused.
-    pub fn add_claim(&mut self, now: Time, namespace: &Namespace, claim: &ChunkClaim) {
+    pub(crate) fn add_claim(&mut self, now: Time, namespace: &Namespace, claim: &ChunkClaim) {
         let map = namespace.map();
         let (receipts, _) = split_receipts(&claim.receipts);
         let nodes = receipts.iter().copied().filter(|&node| !map.is_metadata_node(node));
@@ -67,7 +67,7 @@ impl ReplicaNotices {
 
     /// Called when `node`'s announcement was applied, or when `node` failed to acknowledge a
     /// notice. Notices are thus retried as long as the node is live.
-    pub fn add_replicas(&mut self, now: Time, node: NodeId, copies: &[HeldReplica]) {
+    pub(crate) fn add_replicas(&mut self, now: Time, node: NodeId, copies: &[HeldReplica]) {
         for HeldReplica { hash, .. } in copies {
             self.add(now, ReplicaNotice { hash: *hash, nodes: vec![node], is_claim: false });
         }
@@ -81,14 +81,14 @@ impl ReplicaNotices {
         self.queue.push_back((now, notice));
     }
 
-    pub fn next_deadline(&self, metadata: &MetadataStore) -> Time {
+    pub(crate) fn next_deadline(&self, metadata: &MetadataStore) -> Time {
         let first = self.queue.front().filter(|_| metadata.leader_term().is_some());
         let pause = if self.is_urgent { Duration::ZERO } else { INTERVAL };
         first.map_or(Time::NEVER, |(added, _)| *added + pause)
     }
 
     /// On the leader, sends the due notices, based on the current state of the namespace.
-    pub fn advance(&mut self, io: &mut Io, metadata: &MetadataStore) {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &MetadataStore) {
         if io.has_injected_bug(InjectedBug::OldErrandsForgotten) && metadata.leader_term().is_none()
         {
             self.queue.clear();
@@ -150,7 +150,7 @@ impl ReplicaNotices {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.queue.len() <= NOTICES_MAX);
     }
 }

@@ -111,7 +111,7 @@ struct Reports {
 
 /// Chunk requests.
 impl Storage {
-    pub fn new(config: &NodeConfig) -> Self {
+    pub(crate) fn new(config: &NodeConfig) -> Self {
         Storage {
             chunks: ChunkStore::new(config.memory),
             repair: Repair::new(config.rate),
@@ -125,14 +125,14 @@ impl Storage {
     }
 
     /// Resets the repair and audit state, after a change of ID or role. Keeps the chunks.
-    pub fn reset(&mut self, rate: Option<u64>) {
+    pub(crate) fn reset(&mut self, rate: Option<u64>) {
         self.reports = Reports::default();
         self.repair = Repair::new(rate);
         self.notices = ReplicaNotices::default();
     }
 
     /// Handles a chunk upload, a read, or a reader's report of a corrupt replica.
-    pub fn on_bulk_request(
+    pub(crate) fn on_bulk_request(
         &mut self,
         io: &mut Io,
         metadata: &MetadataStore,
@@ -223,7 +223,7 @@ impl Storage {
     }
 
     /// Queues a recorded replica for compression, unless it is compressed.
-    pub fn compress(&mut self, hash: ChunkHash, upload_id: UploadId) {
+    pub(crate) fn compress(&mut self, hash: ChunkHash, upload_id: UploadId) {
         if !self.chunks.is_compressed(&hash) && self.to_compress.len() < TO_COMPRESS_MAX {
             self.to_compress.push_back((hash, upload_id));
         }
@@ -300,13 +300,13 @@ impl Storage {
     }
 
     /// Whether another costly request fits into this iteration without delaying others too much.
-    pub fn admit_costly(&mut self) -> bool {
+    pub(crate) fn admit_costly(&mut self) -> bool {
         self.costly_requests += 1;
         self.costly_requests <= COSTLY_PER_ITERATION
     }
 
     /// Injects a fault on request, to test how the cluster repairs it.
-    pub fn on_debug(
+    pub(crate) fn on_debug(
         &mut self,
         io: &mut Io,
         metadata: &MetadataStore,
@@ -338,7 +338,7 @@ impl Storage {
 /// Reports to the leader.
 impl Storage {
     /// When the next report, repair or scrub is due.
-    pub fn next_deadline(&self, io: &Io, metadata: &MetadataStore) -> Time {
+    pub(crate) fn next_deadline(&self, io: &Io, metadata: &MetadataStore) -> Time {
         self.next_report(io, metadata)
             .min(self.repair.next_deadline(io, metadata))
             .min(self.notices.next_deadline(metadata))
@@ -369,14 +369,14 @@ impl Storage {
 
     /// Called when a leader was elected. All reports are sent again, because the new leader may not
     /// know the reports that its predecessor received.
-    pub fn on_new_leader(&mut self, now: Time) {
+    pub(crate) fn on_new_leader(&mut self, now: Time) {
         self.reports = Reports { audit_after: now, lost_after: now, ..Reports::default() };
         self.chunks.restart_audit(now);
         self.repair.on_new_leader(now);
     }
 
     /// Sends the leader the audits and loss reports that are due.
-    pub fn report_to_leader(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
+    pub(crate) fn report_to_leader(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let Some(leader) = report_target(io, metadata) else { return };
         let now = io.now;
         if !self.reports.lost_running && now >= self.reports.lost_after {
@@ -410,18 +410,18 @@ impl Storage {
         self.reports.audit_running = io.request(leader, request, purpose, limits::ATTEMPT_TIMEOUT);
     }
 
-    pub fn on_audit_reply(&mut self) {
+    pub(crate) fn on_audit_reply(&mut self) {
         self.reports.audit_running = false;
     }
 
-    pub fn on_audit_failed(&mut self, now: Time) {
+    pub(crate) fn on_audit_failed(&mut self, now: Time) {
         (self.reports.audit_running, self.reports.audit_after) =
             (false, now + limits::LEADER_RETRY);
     }
 
     /// Applies the leader's audit verdicts. They may be stale, if the leader replied before it
     /// received this node's announcement of a replica.
-    pub fn on_verdicts(
+    pub(crate) fn on_verdicts(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -476,7 +476,7 @@ impl Storage {
     /// effect on a chunk that is recorded under another upload ID, so the node reports the loss
     /// again with that ID. Otherwise the namespace would list the lost replica forever, and an
     /// intact replica might be deleted as surplus.
-    pub fn on_loss_recorded(
+    pub(crate) fn on_loss_recorded(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -489,18 +489,18 @@ impl Storage {
 
     /// Called on the reply to a loss report. The replicas stay on the lost list until this node
     /// applies the report's log entry, because the reply may belong to an earlier, shorter report.
-    pub fn on_loss_reply(&mut self) {
+    pub(crate) fn on_loss_reply(&mut self) {
         self.reports.lost_running = false;
     }
 
     /// Like [`Self::on_loss_reply`], for a data node. It never applies the entry, so it confirms
     /// the result with an audit.
-    pub fn on_data_node_loss_reply(&mut self) {
+    pub(crate) fn on_data_node_loss_reply(&mut self) {
         self.reports.missing.extend(self.unreported(limits::COMMAND_VISITS_MAX));
         self.on_loss_reply();
     }
 
-    pub fn on_loss_report_failed(&mut self, now: Time) {
+    pub(crate) fn on_loss_report_failed(&mut self, now: Time) {
         (self.reports.lost_running, self.reports.lost_after) = (false, now + limits::LEADER_RETRY);
     }
 }
@@ -508,7 +508,7 @@ impl Storage {
 /// Data nodes.
 impl Storage {
     /// Checks the replicas that, according to the leader, the log records on this node.
-    pub fn on_recorded(&mut self, io: &Io, copies: &[HeldReplica]) {
+    pub(crate) fn on_recorded(&mut self, io: &Io, copies: &[HeldReplica]) {
         for &HeldReplica { hash, upload_id, length } in copies {
             self.reports.auditing.remove(&(hash, upload_id));
             match self.chunks.length(&hash) {
@@ -527,7 +527,7 @@ impl Storage {
     }
 
     /// Handles a delete request by auditing the uploads first, because the request may be stale.
-    pub fn audit_before_deletion(&mut self, io: &Io, items: &[(ChunkHash, UploadId)]) {
+    pub(crate) fn audit_before_deletion(&mut self, io: &Io, items: &[(ChunkHash, UploadId)]) {
         if io.has_injected_bug(InjectedBug::DeletionsObeyed) {
             let delete = |(hash, upload_id): &(ChunkHash, UploadId)| {
                 self.chunks.delete(hash, *upload_id, other_uploads(io));
@@ -539,7 +539,7 @@ impl Storage {
     }
 
     /// Applies audit verdicts that reflect the log up to `index`.
-    pub fn on_data_node_verdicts(
+    pub(crate) fn on_data_node_verdicts(
         &mut self,
         io: &Io,
         index: u64,
@@ -589,7 +589,7 @@ impl Storage {
     /// Whether to keep a replica that the leader considers garbage, because this node has announced
     /// it or its own namespace records it. The leader may not have known of the replica when it
     /// replied.
-    pub fn must_keep(
+    pub(crate) fn must_keep(
         &self,
         me: NodeId,
         namespace: &Namespace,
@@ -604,7 +604,7 @@ impl Storage {
 
     /// Deletes uploads that the leader reports as unreferenced. Any that must be kept are audited
     /// again instead.
-    pub fn delete_uploads(
+    pub(crate) fn delete_uploads(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -626,7 +626,7 @@ impl Storage {
 
     /// Called when the log has freed an upload. If its delete request came first, overwrites in a
     /// full cluster would otherwise wait for the audit.
-    pub fn on_freed(&mut self, io: &Io, namespace: &Namespace, item: (ChunkHash, UploadId)) {
+    pub(crate) fn on_freed(&mut self, io: &Io, namespace: &Namespace, item: (ChunkHash, UploadId)) {
         if self.reports.early_deletions.remove(&item) {
             self.delete_uploads(io, namespace, &[item]);
         }
@@ -640,7 +640,7 @@ impl Storage {
     /// duplicate pins the data even if the file is deleted.
     ///
     /// `before` is the result of [`oldest_open_upload`] before the command was applied.
-    pub fn on_applied(
+    pub(crate) fn on_applied(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -704,7 +704,7 @@ impl Storage {
 
     /// Called once per event loop iteration. Compresses and scrubs at most one chunk each, because
     /// that blocks the event loop.
-    pub fn finish_iteration(&mut self, io: &mut Io) {
+    pub(crate) fn finish_iteration(&mut self, io: &mut Io) {
         self.costly_requests = 0;
         if let Some((hash, upload_id)) = self.to_compress.pop_front() {
             self.chunks.compress(&hash);
@@ -715,7 +715,7 @@ impl Storage {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.chunks.check_invariants();
         self.repair.check_invariants();
         self.notices.check_invariants();

@@ -63,7 +63,7 @@ enum Decision {
 }
 
 /// The leader's state for admission decisions: how sessions cache, open and lock files.
-pub struct Admission {
+pub(crate) struct Admission {
     pub absences: Absences,
     pub caching: Caching,
     pub open_files: OpenFiles,
@@ -76,7 +76,7 @@ pub struct Admission {
 
 /// Operations.
 impl Admission {
-    pub fn new(io: &Io, metadata: &MetadataStore, term: Term) -> Self {
+    pub(crate) fn new(io: &Io, metadata: &MetadataStore, term: Term) -> Self {
         Admission {
             absences: Absences::default(),
             caching: Caching::new(io, metadata, term),
@@ -90,7 +90,7 @@ impl Admission {
 
     /// Handles a client operation. Proposes it immediately unless it conflicts with other
     /// operations or with other sessions' delegations. The log checks its `dependency`.
-    pub fn admit(
+    pub(crate) fn admit(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -137,7 +137,7 @@ impl Admission {
     }
 
     /// Reevaluates all unblocked operations and queries. Returns whether there were any.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) -> bool {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) -> bool {
         self.caching.queue.end_holds(io.now);
         let mut any = false;
         while let Some(waiter) = self.caching.queue.next_ready() {
@@ -442,7 +442,12 @@ impl Admission {
 
     /// Called when a log entry has completed part of an operation. Requeues the operation for the
     /// next part.
-    pub fn on_part_done(&mut self, metadata: &mut MetadataStore, id: OpId, command: &Command) {
+    pub(crate) fn on_part_done(
+        &mut self,
+        metadata: &mut MetadataStore,
+        id: OpId,
+        command: &Command,
+    ) {
         let queue = &mut self.caching.queue;
         if queue.subtrees.on_part_done(id) {
             let reply_to = metadata.take_reply(command);
@@ -451,7 +456,7 @@ impl Admission {
     }
 
     /// Resumes subtree operations at the end of each event loop iteration.
-    pub fn end_iteration(&mut self, metadata: &MetadataStore) {
+    pub(crate) fn end_iteration(&mut self, metadata: &MetadataStore) {
         let ready = self.caching.queue.subtrees.end_iteration(log_state(metadata));
         self.caching.queue.make_ready(ready);
     }
@@ -542,7 +547,7 @@ impl Admission {
     /// delegation on the inode, the query waits for that session to commit. Queries from an ended
     /// session are rejected, because its application may rely on a lock that has passed to another
     /// session.
-    pub fn answer_query(
+    pub(crate) fn answer_query(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,

@@ -25,7 +25,7 @@ struct Count {
 
 /// Approximate event counts of the most active inodes.
 #[derive(Debug, Default)]
-pub struct HotInodes {
+pub(crate) struct HotInodes {
     counts: Vec<Count>,
     /// Start of the current period.
     since: Time,
@@ -34,7 +34,7 @@ pub struct HotInodes {
 }
 
 impl HotInodes {
-    pub fn count(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn count(&mut self, now: Time, ino: InodeId) {
         self.begin_period(now);
         if let Some(counter) = self.counts.iter_mut().find(|counter| counter.ino == ino) {
             counter.count += 1;
@@ -65,7 +65,7 @@ impl HotInodes {
     }
 
     /// The inodes of the last full period with their events per minute, highest first.
-    pub fn rates(&self, now: Time) -> impl Iterator<Item = (InodeId, u64)> {
+    pub(crate) fn rates(&self, now: Time) -> impl Iterator<Item = (InodeId, u64)> {
         let is_recent = now.since(self.since) < 2 * PERIOD;
         let counts = self.last.iter().filter(move |_| is_recent);
         counts.map(|count| (count.ino, (count.count - count.inherited) * 60 / PERIOD.as_secs()))

@@ -62,19 +62,19 @@ use gc::removals::Removals;
 use reads::{PendingRead, Reads};
 use space_holders::{SpaceHolders, removed_files};
 
-pub use cluster::absences::has_space_without;
+pub(crate) use cluster::absences::has_space_without;
 pub(crate) use cluster::drain::on_drain;
-pub use cluster::members::Load;
-pub use cluster::saves::{Saves, is_founding};
-pub use gc::deletions::DeletionRequest;
-pub use reads::{IfDelegated, Read};
+pub(crate) use cluster::members::Load;
+pub(crate) use cluster::saves::{Saves, is_founding};
+pub(crate) use gc::deletions::DeletionRequest;
+pub(crate) use reads::{IfDelegated, Read};
 
 /// A status report names at most this many quarantined items; the node logs all of them. A
 /// quarantined item is background work that was suspended because it causes a panic.
 const QUARANTINED_REPORTED_MAX: usize = 3;
 
 /// The state of the leader role, which lasts for one term.
-pub struct Leader {
+pub(crate) struct Leader {
     term: Term,
     pub members: Members,
     pub first_clients: FirstClients,
@@ -102,7 +102,7 @@ pub struct Leader {
 
 impl Leader {
     /// `predecessor`: the previous leader, and when this node last received a message from it.
-    pub fn new(
+    pub(crate) fn new(
         io: &Io,
         metadata: &mut MetadataStore,
         term: Term,
@@ -142,12 +142,12 @@ impl Leader {
 
 /// Periodic tasks.
 impl Leader {
-    pub fn term(&self) -> Term {
+    pub(crate) fn term(&self) -> Term {
         self.term
     }
 
     /// When [`Self::advance_tasks`] has to be called next.
-    pub fn next_deadline(&self, metadata: &MetadataStore) -> Time {
+    pub(crate) fn next_deadline(&self, metadata: &MetadataStore) -> Time {
         // Each iteration does only a bounded amount of this work, so continue immediately.
         if self.reads.has_proven()
             || self.admission.caching.queue.subtrees.has_unfinished()
@@ -163,7 +163,7 @@ impl Leader {
     }
 
     /// Sends due deletions and, once per round, runs all other leader tasks.
-    pub fn advance_tasks(
+    pub(crate) fn advance_tasks(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -231,7 +231,7 @@ impl Leader {
 
     /// Called after this process was paused. All other nodes seemed silent meanwhile, so every
     /// timeout is extended or starts again.
-    pub fn on_pause(&mut self, now: Time, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, now: Time, pause: Duration) {
         self.admission.absences.on_pause(pause);
         self.first_clients.on_pause(pause);
         self.orphans.on_pause(pause);
@@ -242,7 +242,12 @@ impl Leader {
     }
 
     /// Health findings from repair and from the leader's own checks.
-    pub fn findings(&self, io: &Io, metadata: &MetadataStore, storage: &Storage) -> Findings {
+    pub(crate) fn findings(
+        &self,
+        io: &Io,
+        metadata: &MetadataStore,
+        storage: &Storage,
+    ) -> Findings {
         let mut findings = storage.repair.findings();
         findings.slow_nodes = self.members.slow_nodes(io).collect();
         findings.leaked_inodes = self.leak_check.leaked(&metadata.namespace);
@@ -260,24 +265,24 @@ impl Leader {
         findings
     }
 
-    pub fn space_holders(&mut self) -> &mut SpaceHolders {
+    pub(crate) fn space_holders(&mut self) -> &mut SpaceHolders {
         &mut self.admission.space_holders
     }
 
     /// The space as `df` shows it.
-    pub fn space(&self, now: Time, namespace: &Namespace) -> Space {
+    pub(crate) fn space(&self, now: Time, namespace: &Namespace) -> Space {
         self.admission.absences.space(now, namespace)
     }
 
     /// Called when a holder did not confirm that it has deleted these uploads. Retries the
     /// deletions a limited number of times.
-    pub fn on_deletion_failed(&mut self, now: Time, request: DeletionRequest) {
+    pub(crate) fn on_deletion_failed(&mut self, now: Time, request: DeletionRequest) {
         self.deletions.retry(now, request);
     }
 
     /// Sends a new map to every member. If the map came from the previous leader, waits until the
     /// change is applied locally.
-    pub fn send_map_to_members(&mut self, io: &mut Io, namespace: &Namespace) {
+    pub(crate) fn send_map_to_members(&mut self, io: &mut Io, namespace: &Namespace) {
         if io.map.epoch != namespace.map().epoch {
             self.map_clients = None;
         } else if self.sent_epoch != io.map.epoch {
@@ -291,7 +296,7 @@ impl Leader {
     }
 
     /// Sends a new map to every member, and then to a batch of clients per iteration.
-    pub fn send_map(&mut self, io: &mut Io, namespace: &Namespace) {
+    pub(crate) fn send_map(&mut self, io: &mut Io, namespace: &Namespace) {
         self.send_map_to_members(io, namespace);
         if let Some(after) = self.map_clients {
             let notice = Notice::Map(io.map.clone());
@@ -301,7 +306,7 @@ impl Leader {
     }
 
     /// Queue lengths and delegation counts, for metrics. The caller fills in `log`.
-    pub fn waiting(&self) -> Waiting {
+    pub(crate) fn waiting(&self) -> Waiting {
         let Caching { queue, delegations, .. } = &self.admission.caching;
         Waiting {
             log: 0,
@@ -313,7 +318,7 @@ impl Leader {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.admission.open_files.check_invariants();
         self.admission.locks.check_invariants();
         self.admission.caching.delegations.check_invariants();
@@ -343,7 +348,7 @@ fn send_deletions(
 /// Requests from clients and nodes.
 impl Leader {
     /// Handles an operation of a client.
-    pub fn on_op(
+    pub(crate) fn on_op(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -390,7 +395,7 @@ impl Leader {
     }
 
     /// Queues a read until a quorum confirms that this node is still the leader.
-    pub fn on_read(
+    pub(crate) fn on_read(
         &mut self,
         io: &mut Io,
         metadata: &MetadataStore,
@@ -498,13 +503,13 @@ impl Leader {
     }
 
     /// Reevaluates the unblocked operations and reads. Returns whether there were any.
-    pub fn advance_admission(&mut self, io: &mut Io, metadata: &mut MetadataStore) -> bool {
+    pub(crate) fn advance_admission(&mut self, io: &mut Io, metadata: &mut MetadataStore) -> bool {
         self.admission.advance(io, metadata)
     }
 
     /// Called at the end of each event loop iteration. Notifies lock waiters, and answers reads
     /// that waited for proof of leadership.
-    pub fn finish_iteration(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
+    pub(crate) fn finish_iteration(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         self.admission.caching.delegations.remove_discarded();
         self.admission.caching.send_over_new_links(io);
         self.admission.locks.notify_waiters(io, &metadata.namespace);
@@ -515,27 +520,27 @@ impl Leader {
     }
 
     /// Called when the session has a new link. Notices to the session use it from now on.
-    pub fn on_session_link(&mut self, session: SessionId) {
+    pub(crate) fn on_session_link(&mut self, session: SessionId) {
         self.admission.caching.on_session_link(session);
     }
 
     /// Takes the sessions' answers to recalls, and the delegations that they return.
-    pub fn caching(&mut self) -> &mut Caching {
+    pub(crate) fn caching(&mut self) -> &mut Caching {
         &mut self.admission.caching
     }
 
     /// The session's delegation generation, which advances whenever all its delegations are voided.
-    pub fn generation(&self, session: SessionId) -> u64 {
+    pub(crate) fn generation(&self, session: SessionId) -> u64 {
         self.admission.caching.delegations.generation(session)
     }
 
     /// The current per-session limit on inodes with read delegations.
-    pub fn delegations_max(&self) -> u32 {
+    pub(crate) fn delegations_max(&self) -> u32 {
         self.admission.caching.delegations.share()
     }
 
     /// Called when a client no longer waits for a lock.
-    pub fn on_lock_wait_ended(&mut self, session: SessionId, query: &Query) {
+    pub(crate) fn on_lock_wait_ended(&mut self, session: SessionId, query: &Query) {
         if let Query::LeaveLockQueue { ino, kind, key, range } = query {
             let owner = LockOwner { kind: *kind, session, key: *key };
             self.admission.locks.leave(*ino, owner, *range);
@@ -543,7 +548,7 @@ impl Leader {
     }
 
     /// At the end of the term, removes and returns all waiting requests that are not in the log.
-    pub fn take_waiting(&mut self) -> Vec<ReplyTo> {
+    pub(crate) fn take_waiting(&mut self) -> Vec<ReplyTo> {
         let mut waiting = self.admission.caching.queue.take_waiting();
         waiting.extend(self.reads.take_waiting());
         waiting.extend(self.first_clients.take_waiting());
@@ -552,7 +557,7 @@ impl Leader {
 }
 
 /// A log entry that was applied.
-pub struct Applied<'a> {
+pub(crate) struct Applied<'a> {
     pub term: Term,
     pub command: &'a Command,
     pub result: &'a Result<OpReply, Status>,
@@ -565,7 +570,7 @@ pub struct Applied<'a> {
 /// Consequences of applied entries.
 impl Leader {
     /// Called before the effects of the entry are handled.
-    pub fn on_applied(&mut self, io: &Io, metadata: &mut MetadataStore, applied: &Applied) {
+    pub(crate) fn on_applied(&mut self, io: &Io, metadata: &mut MetadataStore, applied: &Applied) {
         let Applied { term, command, result, .. } = *applied;
         let Admission { caching, open_files, locks, uncounted, .. } = &mut self.admission;
         if term == self.term {
@@ -630,7 +635,7 @@ impl Leader {
     }
 
     /// Called for each effect of an applied entry. For a client operation, `by` is its session.
-    pub fn on_effect(
+    pub(crate) fn on_effect(
         &mut self,
         io: &Io,
         metadata: &mut MetadataStore,
@@ -692,7 +697,12 @@ impl Leader {
 
     /// Called when an entry has completed only part of a client operation. If no request is waiting
     /// for the result here, an earlier leader proposed the operation, and the client will retry.
-    pub fn on_part_done(&mut self, io: &mut Io, metadata: &mut MetadataStore, command: &Command) {
+    pub(crate) fn on_part_done(
+        &mut self,
+        io: &mut Io,
+        metadata: &mut MetadataStore,
+        command: &Command,
+    ) {
         let Command::Request { session, number, .. } = command else { return };
         let queue = &mut self.admission.caching.queue;
         let id = OpId::new(*session, *number);
@@ -710,7 +720,7 @@ impl Leader {
 
     /// The inodes that a rename or removal has moved or unlinked, which its client may not know.
     /// Must precede [`Self::on_op_finished`].
-    pub fn relinked_inodes(&self, applied: &Applied) -> Option<Vec<InodeId>> {
+    pub(crate) fn relinked_inodes(&self, applied: &Applied) -> Option<Vec<InodeId>> {
         let Command::Request { session, number, op, .. } = applied.command else { return None };
         let footprint = op.footprint();
         let is_first_execution = applied.term == self.term && !applied.is_duplicate;
@@ -728,7 +738,7 @@ impl Leader {
     ///
     /// If an earlier leader proposed the operation and its retry is still queued here, returns
     /// where to send the result.
-    pub fn on_op_finished(
+    pub(crate) fn on_op_finished(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -783,7 +793,7 @@ impl Leader {
 
     /// Returns the delegations to grant with an operation's reply. A duplicate request gets no
     /// delegations, because it receives the first attempt's result, which may be stale.
-    pub fn grant(
+    pub(crate) fn grant(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -802,7 +812,7 @@ impl Leader {
 
     /// Returns the attributes of the directories whose entries the operation may have changed, if
     /// the session may cache them.
-    pub fn changed_directories(
+    pub(crate) fn changed_directories(
         &self,
         namespace: &Namespace,
         applied: &Applied,
@@ -820,7 +830,7 @@ impl Leader {
     /// Turns `NoSpace` into `FreeingSpace`, which makes the client retry, while space is being
     /// freed or other sessions may release reservations. Also asks other sessions to release
     /// reservations if this session got a smaller reservation than it requested.
-    pub fn check_space(
+    pub(crate) fn check_space(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,

@@ -25,7 +25,7 @@ const NOBODY: Waiter = Waiter::NonEvictingOp(OpId::MIN);
 
 impl Admission {
     /// Updates the limits on uncounted space, and recalls the delegations that they rule out.
-    pub fn advance_uncounted(&mut self, io: &Io, metadata: &mut MetadataStore) {
+    pub(crate) fn advance_uncounted(&mut self, io: &Io, metadata: &mut MetadataStore) {
         let namespace = &metadata.namespace;
         let is_open = |ino| is_any_open(namespace, &self.open_files, ino);
         for quota in self.uncounted.advance(io.now, namespace, is_open) {
@@ -35,7 +35,7 @@ impl Admission {
     }
 
     /// Called when an applied log entry leaves the quota nearly exhausted.
-    pub fn on_quota_nearly_full(&mut self, io: &Io, namespace: &Namespace, quota: InodeId) {
+    pub(crate) fn on_quota_nearly_full(&mut self, io: &Io, namespace: &Namespace, quota: InodeId) {
         let recalls = &mut self.caching.queue.recalls;
         let mut items = recalls_in(namespace, [quota]);
         items.retain(|(session, item)| !recalls.contains(*session, item));
@@ -96,7 +96,7 @@ impl Admission {
 impl Leader {
     /// Called when an operation was not executed because write delegations reserve part of its
     /// quota.
-    pub fn on_quota_in_use(
+    pub(crate) fn on_quota_in_use(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,

@@ -26,7 +26,7 @@ use crate::node::io::{Io, ReplyTo};
 use crate::raft::RaftGroup;
 
 /// Work budget per event loop iteration, in units of [`Read::cost`].
-pub const ITERATION_COST_MAX: u32 = 5_000;
+pub(crate) const ITERATION_COST_MAX: u32 = 5_000;
 /// Per-link limit once the queue is half full, which leaves space for every session. One of these
 /// entries is reserved for a lease renewal.
 const LINK_SHARE: usize = limits::NODE_READS_MAX / 2 / limits::SESSIONS_MAX;
@@ -39,7 +39,7 @@ const _: () = assert!(LINK_SHARE > 1);
 
 /// A request that needs proof of leadership but no log entry.
 #[derive(Debug)]
-pub enum Read {
+pub(crate) enum Read {
     Query {
         session: SessionId,
         query: Query,
@@ -61,7 +61,7 @@ pub enum Read {
 
 /// What a query does to a session whose write delegation is in its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IfDelegated {
+pub(crate) enum IfDelegated {
     /// It recalls the delegation, and revokes it if the session is unresponsive.
     Revoke,
     /// It sees only what an unresponsive session has committed. A `Sync` fails instead.
@@ -70,7 +70,7 @@ pub enum IfDelegated {
 
 impl Read {
     /// See `Request::Query`.
-    pub fn query(session: SessionId, query: Query) -> Read {
+    pub(crate) fn query(session: SessionId, query: Query) -> Read {
         let if_delegated = match query {
             Query::Sync(_) | Query::Find(_) => IfDelegated::Recall(Freshness::Current),
             _ => IfDelegated::Revoke,
@@ -125,7 +125,7 @@ impl Read {
 }
 
 #[derive(Debug)]
-pub struct PendingRead {
+pub(crate) struct PendingRead {
     pub reply_to: ReplyTo,
     pub received: Time,
     pub read: Read,
@@ -133,7 +133,7 @@ pub struct PendingRead {
 
 /// The queue of reads.
 #[derive(Debug, Default)]
-pub struct Reads {
+pub(crate) struct Reads {
     /// Reads that await proof of leadership, in arrival order. Proof of leadership for one read
     /// also covers all earlier reads.
     pending: VecDeque<PendingRead>,
@@ -152,18 +152,18 @@ pub struct Reads {
 }
 
 impl Reads {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.pending.len() + self.proven.len()
     }
 
     /// Whether reads with proof are left over from the last iteration.
-    pub fn has_proven(&self) -> bool {
+    pub(crate) fn has_proven(&self) -> bool {
         !self.proven.is_empty()
     }
 
     /// Whether there is space to queue this read. A flood of queries must not block lease renewals,
     /// whether of other clients or of the same one.
-    pub fn admits(&self, link: LinkId, read: &Read) -> bool {
+    pub(crate) fn admits(&self, link: LinkId, read: &Read) -> bool {
         let link_reads = self.by_link.get(&link).copied().unwrap_or_default();
         let is_half_full = self.len() >= limits::NODE_READS_MAX / 2;
         let limit = LINK_SHARE - usize::from(!matches!(read, Read::Renew(..)));
@@ -172,14 +172,14 @@ impl Reads {
             && (!read.is_file_page() || self.file_pages < FILE_PAGES_MAX)
     }
 
-    pub fn push(&mut self, now: Time, reply_to: ReplyTo, read: Read) {
+    pub(crate) fn push(&mut self, now: Time, reply_to: ReplyTo, read: Read) {
         *self.by_link.entry(reply_to.link).or_default() += 1;
         self.file_pages += usize::from(read.is_file_page());
         self.pending.push_back(PendingRead { reply_to, received: now, read });
     }
 
     /// At the end of the term, removes all reads and returns their reply destinations.
-    pub fn take_waiting(&mut self) -> Vec<ReplyTo> {
+    pub(crate) fn take_waiting(&mut self) -> Vec<ReplyTo> {
         self.rounds.clear();
         self.by_link.clear();
         self.file_pages = 0;
@@ -189,7 +189,7 @@ impl Reads {
 
     /// Returns the reads to answer in this iteration. If other reads lack proof, starts a
     /// leadership confirmation without waiting for the next heartbeat.
-    pub fn take_due(&mut self, io: &Io, group: &mut RaftGroup) -> Vec<PendingRead> {
+    pub(crate) fn take_due(&mut self, io: &Io, group: &mut RaftGroup) -> Vec<PendingRead> {
         let has_injected_bug = io.has_injected_bug(InjectedBug::ReadFromDeposed);
         let can_read =
             |read: &PendingRead| group.can_read(io.now, read.received) || has_injected_bug;
@@ -226,7 +226,7 @@ impl Reads {
         self.proven.insert((*last, self.arrivals), read);
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.len() <= limits::NODE_READS_MAX);
         assert!(self.rounds.len() <= 2 * limits::NODE_READS_MAX);
         assert_eq!(self.by_link.values().sum::<usize>(), self.len());

@@ -22,7 +22,7 @@ const REST_FACTOR: u32 = 20;
 const VISITS_MAX: usize = 1 << 16;
 
 #[derive(Default)]
-pub struct SpaceHolders {
+pub(crate) struct SpaceHolders {
     scan: Option<BreakdownScan>,
     /// The applied log index and the time at which the latest scan began.
     began_after: u64,
@@ -35,7 +35,12 @@ pub struct SpaceHolders {
 
 impl SpaceHolders {
     /// Returns a result that reflects the log up to `index`, or else starts to compute one.
-    pub fn request(&mut self, now: Time, namespace: &Namespace, index: u64) -> Option<Breakdown> {
+    pub(crate) fn request(
+        &mut self,
+        now: Time,
+        namespace: &Namespace,
+        index: u64,
+    ) -> Option<Breakdown> {
         let result = self.result.filter(|(began_after, _)| *began_after >= index);
         if result.is_none() && self.scan.is_none() {
             self.scan = Some(BreakdownScan::new(namespace));
@@ -45,21 +50,21 @@ impl SpaceHolders {
     }
 
     /// Called while a status page may be open.
-    pub fn refresh(&mut self, now: Time, namespace: &Namespace) {
+    pub(crate) fn refresh(&mut self, now: Time, namespace: &Namespace) {
         if now >= self.rests_until {
             self.request(now, namespace, namespace.applied());
         }
     }
 
-    pub fn latest(&self, namespace: &Namespace) -> Option<Breakdown> {
+    pub(crate) fn latest(&self, namespace: &Namespace) -> Option<Breakdown> {
         self.result.map(|(_, breakdown)| namespace.fit_breakdown(breakdown))
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         if self.scan.is_some() { self.next_step } else { Time::NEVER }
     }
 
-    pub fn advance(&mut self, now: Time, namespace: &Namespace, open_files: &OpenFiles) {
+    pub(crate) fn advance(&mut self, now: Time, namespace: &Namespace, open_files: &OpenFiles) {
         let Some(scan) = self.scan.as_mut().filter(|_| now >= self.next_step) else { return };
         self.next_step = now + STEP_INTERVAL;
         let saves = BTreeSet::from_iter(namespace.save_snapshots().map(|(session, _)| session));
@@ -90,7 +95,7 @@ fn openers(
 }
 
 /// The removed files that each session has open.
-pub fn removed_files(
+pub(crate) fn removed_files(
     namespace: &Namespace,
     open_files: &OpenFiles,
 ) -> BTreeMap<SessionId, RemovedFiles> {

@@ -54,7 +54,7 @@ pub(crate) struct ClaimSender {
 
 /// Choosing addresses.
 impl ClaimSender {
-    pub fn new(io: &Io) -> Self {
+    pub(crate) fn new(io: &Io) -> Self {
         let mut links = Peers::new(ProcessKind::Node, io.id.0, Random::new(io.id.0));
         links.set_level(io.config.level);
         ClaimSender {
@@ -67,7 +67,7 @@ impl ClaimSender {
     }
 
     /// Called in every round. Contacts a batch of addresses, round-robin.
-    pub fn advance(&mut self, io: &Io, metadata: &MetadataStore, watch: &LeaderWatch) {
+    pub(crate) fn advance(&mut self, io: &Io, metadata: &MetadataStore, watch: &LeaderWatch) {
         let has_small_share = has_small_share(io, metadata);
         let mut missing = missing_members(io, metadata, watch, has_small_share);
         missing.retain(|member| !is_retired(io, metadata, member));
@@ -197,7 +197,7 @@ impl ClaimSender {
     }
 
     /// Handles an event on one of these links. Returns the counterclaim, if it carried one.
-    pub fn on_link_event(
+    pub(crate) fn on_link_event(
         &mut self,
         io: &Io,
         own: AddressClaim,
@@ -243,25 +243,25 @@ impl ClaimSender {
 
 /// The links.
 impl ClaimSender {
-    pub fn owns(link: LinkId) -> bool {
+    pub(crate) fn owns(link: LinkId) -> bool {
         !link.is_incoming() && link.0 & CLAIM_LINK != 0
     }
 
     /// Closes the links. New ones identify this node as `id`.
-    pub fn close_links(&mut self, id: NodeId) {
+    pub(crate) fn close_links(&mut self, id: NodeId) {
         self.links.restart(id.0);
     }
 
-    pub fn on_deadline(&mut self, now: Time) {
+    pub(crate) fn on_deadline(&mut self, now: Time) {
         self.links.on_deadline(now);
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.links.next_deadline()
     }
 
     /// Queues pending link actions for the driver.
-    pub fn flush_links(&mut self, io: &mut Io) {
+    pub(crate) fn flush_links(&mut self, io: &mut Io) {
         let response = self.poll_response();
         debug_assert!(response.is_none(), "responses are handled as they arrive");
         while let Some(mut action) = self.links.poll_action() {

@@ -103,11 +103,11 @@ pub(crate) struct Rival {
 
 impl Rival {
     /// The claim. Unless this node yields to it, it is a conflict for the operator to resolve.
-    pub fn conflict(&self, now: Time) -> Option<&AddressClaim> {
+    pub(crate) fn conflict(&self, now: Time) -> Option<&AddressClaim> {
         self.claim.as_ref().filter(|_| now < self.expires_at)
     }
 
-    pub fn record(&mut self, now: Time, claim: AddressClaim) {
+    pub(crate) fn record(&mut self, now: Time, claim: AddressClaim) {
         if self.conflict(now).is_none_or(|known| known.contents <= claim.contents) {
             self.claim = Some(claim);
             self.expires_at = now + CLAIM_VALID;
@@ -116,7 +116,7 @@ impl Rival {
 
     /// On the leader: returns whether it is time to relay a conflict. A new member must learn of it
     /// before it reports readiness, so each new map triggers a relay.
-    pub fn begin_relay(&mut self, io: &Io) -> bool {
+    pub(crate) fn begin_relay(&mut self, io: &Io) -> bool {
         let (at, epoch) = self.relayed;
         let is_due = self.conflict(io.now).is_some()
             && (epoch != io.map.epoch || io.now.since(at) >= limits::HEARTBEAT_INTERVAL);
@@ -126,7 +126,7 @@ impl Rival {
         is_due
     }
 
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.expires_at = self.expires_at + pause;
     }
 }

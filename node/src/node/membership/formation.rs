@@ -146,7 +146,7 @@ pub(crate) struct Formation {
 }
 
 impl Formation {
-    pub fn new(start: &Start, own_address: &Address, now: Time) -> Self {
+    pub(crate) fn new(start: &Start, own_address: &Address, now: Time) -> Self {
         let peers = match start {
             Start::Peers { peers, .. } => peers.iter().cloned().collect(),
             Start::Bootstrap { .. } => BTreeSet::from([own_address.clone()]),
@@ -170,17 +170,17 @@ impl Formation {
         }
     }
 
-    pub fn wait_for_claims(&mut self) {
+    pub(crate) fn wait_for_claims(&mut self) {
         self.claim_wait = CLAIM_WAIT;
     }
 
     /// Whether this node was started with `--peers` or `--bootstrap`.
-    pub fn forms_clusters(&self) -> bool {
+    pub(crate) fn forms_clusters(&self) -> bool {
         !self.peers.is_empty()
     }
 
     /// Called when the cluster of the node at `member` claims this node's address.
-    pub fn on_claim(&mut self, now: Time, member: &Address) {
+    pub(crate) fn on_claim(&mut self, now: Time, member: &Address) {
         let reason = format!(
             "rejoining this node's previous cluster, which still runs at {member}; if this \
              persists, run `dfs status` there"
@@ -190,7 +190,7 @@ impl Formation {
 
     /// Called when a node has connected whose release is too old to be understood. It may have come
     /// to claim this node's address.
-    pub fn on_outdated_node(&mut self, now: Time, peer: &str, level: Level) {
+    pub(crate) fn on_outdated_node(&mut self, now: Time, peer: &str, level: Level) {
         let reason = format!("the node at {peer}, which expects one here, {}", Unsupported(level));
         self.stand_back(now, reason);
     }
@@ -205,7 +205,7 @@ impl Formation {
     }
 
     /// Called after a handshake with the node at `address`.
-    pub fn on_node_found(&mut self, address: &Address, level: Level) {
+    pub(crate) fn on_node_found(&mut self, address: &Address, level: Level) {
         if self.peers.contains(address) {
             self.levels.insert(address.clone(), level);
         }
@@ -213,12 +213,12 @@ impl Formation {
 
     /// The level for a cluster that this node has founded: the lowest among the listed nodes, which
     /// have all answered its survey. Without a list, any supported release may come to join.
-    pub fn founding_level(&self, own: Level) -> Level {
+    pub(crate) fn founding_level(&self, own: Level) -> Level {
         self.levels.values().min().map_or(Level::OLDEST, |lowest| own.min(*lowest))
     }
 
     /// Extends the timeouts by the time for which this process was paused.
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.free_since = self.free_since + pause;
         self.claimed_until = self.claimed_until.map(|until| until + pause);
         if let Some(round) = &mut self.round {
@@ -227,13 +227,13 @@ impl Formation {
     }
 
     /// The listed addresses, including this node's.
-    pub fn peers(&self) -> &BTreeSet<Address> {
+    pub(crate) fn peers(&self) -> &BTreeSet<Address> {
         &self.peers
     }
 
     /// Returns this node's reply to a survey. `cluster` is the ID that it sends in handshakes, or 0
     /// if it has not joined a cluster.
-    pub fn cluster_state(&self, cluster: ClusterId) -> ClusterState {
+    pub(crate) fn cluster_state(&self, cluster: ClusterId) -> ClusterState {
         match &self.own_cluster {
             OwnCluster::None if cluster.0 == 0 && self.claimed_until.is_none() => {
                 ClusterState::None { peers: self.peers.iter().cloned().collect() }
@@ -247,7 +247,7 @@ impl Formation {
 
     /// Updates the state from a map of this node's cluster. `applied`: the log index that the map
     /// reflects. Once a cluster has been formed it stays formed, even if an older map arrives.
-    pub fn on_map(&mut self, map: &ClusterMap, applied: u64) {
+    pub(crate) fn on_map(&mut self, map: &ClusterMap, applied: u64) {
         if map.cluster.0 == 0 || self.own_cluster == OwnCluster::Formed {
             return;
         }
@@ -279,7 +279,7 @@ impl Formation {
     }
 
     /// Forgets this node's cluster, which had no files.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         self.claimed_until = None;
         (self.own_cluster, self.has_bootstrapped) = (OwnCluster::None, false);
         (self.round, self.free_before) = (None, None);
@@ -288,7 +288,7 @@ impl Formation {
 
     /// Returns why there is no cluster yet, for `dfs status`. Returns `None` if this node is in a
     /// cluster.
-    pub fn explain(&self, cluster: ClusterId) -> Option<String> {
+    pub(crate) fn explain(&self, cluster: ClusterId) -> Option<String> {
         if cluster.0 != 0 {
             return None;
         }
@@ -309,7 +309,7 @@ impl Formation {
 impl Formation {
     /// Called periodically. Surveys the other nodes, or decides the next action from their replies.
     /// `leader_is_silent` means that the leader has not contacted this node recently.
-    pub fn advance(&mut self, io: &mut Io, leader_is_silent: bool) -> FormationStep {
+    pub(crate) fn advance(&mut self, io: &mut Io, leader_is_silent: bool) -> FormationStep {
         let is_free = io.cluster.0 == 0 && self.own_cluster == OwnCluster::None;
         if self.claimed_until.take_if(|until| *until <= io.now).is_some() {
             self.reason.clear();
@@ -403,7 +403,7 @@ impl Formation {
 
     /// Records a reply for round `number`, ignoring replies to earlier rounds. Returns whether the
     /// round is complete.
-    pub fn on_reply(&mut self, number: u64, address: &Address, reply: SurveyReply) -> bool {
+    pub(crate) fn on_reply(&mut self, number: u64, address: &Address, reply: SurveyReply) -> bool {
         let Some(round) = self
             .round
             .as_mut()

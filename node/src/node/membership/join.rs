@@ -64,7 +64,7 @@ pub(crate) struct Joining {
 }
 
 impl Joining {
-    pub fn new(config: &NodeConfig, now: Time) -> Self {
+    pub(crate) fn new(config: &NodeConfig, now: Time) -> Self {
         let candidates: BTreeSet<Address> = config.seeds().cloned().collect();
         let leader = match &config.start {
             Start::Peers { peers, .. } => peers.iter().min().filter(|&at| *at != config.address),
@@ -87,12 +87,12 @@ impl Joining {
         }
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.next_round
     }
 
     /// Returns whether a round is due, and if so schedules the next one.
-    pub fn begin_round(&mut self, now: Time) -> bool {
+    pub(crate) fn begin_round(&mut self, now: Time) -> bool {
         let is_due = now >= self.next_round;
         if is_due {
             self.next_round = now + self.heartbeat_late.take().unwrap_or(limits::LEADER_RETRY);
@@ -102,17 +102,17 @@ impl Joining {
 
     /// Triggers a round on a leader heartbeat, while this node is serving. The next heartbeat is
     /// expected within `late`.
-    pub fn on_heartbeat(&mut self, now: Time, late: Duration) {
+    pub(crate) fn on_heartbeat(&mut self, now: Time, late: Duration) {
         (self.next_round, self.heartbeat_late) = (now, Some(late));
     }
 
     /// Triggers a round when a cluster formation survey completes.
-    pub fn run_round_at(&mut self, now: Time) {
+    pub(crate) fn run_round_at(&mut self, now: Time) {
         self.next_round = now;
     }
 
     /// Adds a node that knows the leader, such as the one named by `dfs recover`.
-    pub fn add_candidate(&mut self, now: Time, address: Address) {
+    pub(crate) fn add_candidate(&mut self, now: Time, address: Address) {
         self.leader = Some(address.clone());
         if self.candidates.len() < limits::NODES_MAX {
             self.candidates.insert(address);
@@ -122,7 +122,7 @@ impl Joining {
 
     /// Called when `dfs recover` moves this node to the cluster at `address`. Discards the old
     /// cluster's members as candidates.
-    pub fn set_only_candidate(&mut self, now: Time, address: Address) {
+    pub(crate) fn set_only_candidate(&mut self, now: Time, address: Address) {
         self.candidates.clear();
         self.claimant = None;
         self.add_candidate(now, address);
@@ -130,7 +130,7 @@ impl Joining {
 
     /// Records the leader's address as reported by another node. Later rounds always include it. A
     /// new address triggers a round immediately.
-    pub fn on_leader_hint(&mut self, now: Time, own: &Address, leader: Address) {
+    pub(crate) fn on_leader_hint(&mut self, now: Time, own: &Address, leader: Address) {
         if leader == *own || self.candidates.len() >= limits::NODES_MAX {
             return;
         }
@@ -141,7 +141,7 @@ impl Joining {
     }
 
     /// Called when the cluster of the node at `member` claims this node's address.
-    pub fn on_claim(&mut self, io: &Io, member: Address) {
+    pub(crate) fn on_claim(&mut self, io: &Io, member: Address) {
         let is_decided = self.claimant.is_some() && io.now < self.claimant_only_until;
         if !is_decided && member != io.config.address {
             self.claimant = Some(member);
@@ -150,14 +150,14 @@ impl Joining {
 
     /// Called when this node leaves an empty cluster for a claimant. That cluster may keep running,
     /// and the other candidates would lead back to it.
-    pub fn on_yield(&mut self, now: Time) {
+    pub(crate) fn on_yield(&mut self, now: Time) {
         (self.leader, self.claimant) = (None, None);
         self.claims_from = now;
         self.claimant_only_until = now + CLAIM_VALID;
     }
 
     /// Called when the leader has found another node at the address of this one.
-    pub fn on_address_taken(&mut self, now: Time, own: &Address) {
+    pub(crate) fn on_address_taken(&mut self, now: Time, own: &Address) {
         if self.warned.is_none_or(|warned| now.since(warned) >= WARN_INTERVAL) {
             self.warned = Some(now);
             tracing::warn!(address = %own, "another node responds at this node's address; \
@@ -168,7 +168,7 @@ impl Joining {
     /// Called periodically. A cluster of the previous release may be below its level. This node
     /// joins nevertheless, because a new cluster rises only once all listed nodes have, but it can
     /// neither fetch the namespace nor serve until then.
-    pub fn warn_if_outdated(&mut self, io: &Io) {
+    pub(crate) fn warn_if_outdated(&mut self, io: &Io) {
         if let Some(reason) = why_outdated(io).filter(|_| io.now >= self.log_failures_at) {
             self.log_failures_at = io.now + WARN_INTERVAL;
             tracing::warn!("{reason}");
@@ -176,17 +176,17 @@ impl Joining {
     }
 
     /// Called when a node replies to a search, even if it cannot help.
-    pub fn on_reply(&mut self) {
+    pub(crate) fn on_reply(&mut self) {
         self.series = None;
     }
 
     /// Called when a candidate rejects the join request or is unreachable.
-    pub fn on_failure(&mut self, candidate: Address, status: Status) {
+    pub(crate) fn on_failure(&mut self, candidate: Address, status: Status) {
         self.failures.insert(candidate, status);
     }
 
     /// Returns each candidate's failure, if a log message is due.
-    pub fn take_failures(&mut self, now: Time) -> Option<BTreeMap<Address, Status>> {
+    pub(crate) fn take_failures(&mut self, now: Time) -> Option<BTreeMap<Address, Status>> {
         if now < self.log_failures_at || self.failures.is_empty() {
             return None;
         }
@@ -196,7 +196,7 @@ impl Joining {
 
     /// Called before this node continues as a new incarnation. Keeps the members of the current map
     /// as candidates.
-    pub fn keep_members_as_candidates(&mut self, io: &Io) {
+    pub(crate) fn keep_members_as_candidates(&mut self, io: &Io) {
         let pool = io.map.members.iter().filter(|member| {
             member.state != MemberState::Dead && member.address != io.config.address
         });
@@ -206,7 +206,7 @@ impl Joining {
         self.log_failures_at = io.now + STARTUP_GRACE;
     }
 
-    pub fn request_join(&mut self, io: &mut Io) {
+    pub(crate) fn request_join(&mut self, io: &mut Io) {
         let member = io.member();
         let pool = &self.candidates | &members(io);
         let mut addresses = match self.leader {
@@ -227,7 +227,7 @@ impl Joining {
     /// without knowing. The node cannot rely on Raft to find out: a voter that was declared dead
     /// still receives Raft messages, and the log entry with the change may have been compacted
     /// before reaching it.
-    pub fn request_map(&mut self, io: &mut Io) {
+    pub(crate) fn request_map(&mut self, io: &mut Io) {
         for address in self.choose_addresses(members(io), io) {
             io.request_at(address, Request::Map { known: io.map.epoch }, Purpose::FetchMap);
         }
@@ -290,7 +290,7 @@ pub(crate) enum OwnStatus {
 impl OwnStatus {
     /// Returns the status in the newest map. This node counts as live if it has no map of its
     /// cluster yet, or if it is the only voter, in which case it leads and adds itself to the map.
-    pub fn of(io: &Io) -> Self {
+    pub(crate) fn of(io: &Io) -> Self {
         let map = &io.map;
         if map.epoch == Epoch(0) || map.cluster != io.cluster || map.voters == [io.id] {
             return OwnStatus::Live;

@@ -7,7 +7,7 @@ use dfs_proto::types::Address;
 
 /// Explains each failure. `own` is this node's address. `system_error` returns the OS error from
 /// connecting to an address, if known.
-pub fn explain<'a>(
+pub(crate) fn explain<'a>(
     own: &Address,
     failures: &BTreeMap<Address, Status>,
     system_error: impl Fn(&Address) -> Option<&'a str>,

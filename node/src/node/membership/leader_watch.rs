@@ -21,22 +21,22 @@ pub(crate) struct LeaderWatch {
 }
 
 impl LeaderWatch {
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         LeaderWatch { last_contact: now, pinged: now, led_until: now, last: None }
     }
 
     /// Time since the last message from a leader. Keeps growing while this node leads.
-    pub fn silence(&self, now: Time) -> Duration {
+    pub(crate) fn silence(&self, now: Time) -> Duration {
         now.since(self.last_contact)
     }
 
     /// Time since this node last was the leader or received a message from a leader.
-    pub fn leaderless(&self, now: Time) -> Duration {
+    pub(crate) fn leaderless(&self, now: Time) -> Duration {
         now.since(self.last_contact.max(self.led_until))
     }
 
     /// The leader before this node, and the time of its last message.
-    pub fn predecessor(&self) -> Option<(NodeId, Time)> {
+    pub(crate) fn predecessor(&self) -> Option<(NodeId, Time)> {
         self.last.map(|leader| (leader, self.last_contact))
     }
 }

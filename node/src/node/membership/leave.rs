@@ -80,7 +80,7 @@ pub(crate) struct Draining {
 }
 
 impl Leaving {
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         match self {
             Leaving::No => Time::NEVER,
             Leaving::Draining(draining) => draining.next_try,
@@ -88,23 +88,23 @@ impl Leaving {
         }
     }
 
-    pub fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         !matches!(self, Leaving::No)
     }
 
     /// Whether the node has been released, and is about to exit.
-    pub fn is_stopping(&self) -> bool {
+    pub(crate) fn is_stopping(&self) -> bool {
         matches!(self, Leaving::Stopping { .. })
     }
 
     /// Whether this node knows that all nodes have been released.
-    pub fn is_shut_down(&self) -> bool {
+    pub(crate) fn is_shut_down(&self) -> bool {
         matches!(self, Leaving::Stopping { shutdown: Some(_), .. })
     }
 
     /// The time until which this node's supervisor should wait for it. `None` unless it is
     /// stopping.
-    pub fn ends(&self, io: &Io) -> Option<Time> {
+    pub(crate) fn ends(&self, io: &Io) -> Option<Time> {
         match self {
             Leaving::Draining(draining) if io.is_signalled => {
                 let lingers_until = draining.since + io.linger.time.unwrap_or_default();
@@ -116,7 +116,7 @@ impl Leaving {
     }
 
     /// Called for the first stop signal.
-    pub fn on_signal(&mut self, io: &mut Io) {
+    pub(crate) fn on_signal(&mut self, io: &mut Io) {
         if std::mem::replace(&mut io.is_signalled, true) || self.is_stopping() {
             return;
         }
@@ -134,7 +134,7 @@ impl Leaving {
     }
 
     /// Called for another member's leave request, on any node.
-    pub fn on_peer_stopping(&mut self, io: &Io, node: NodeId) {
+    pub(crate) fn on_peer_stopping(&mut self, io: &Io, node: NodeId) {
         if let Leaving::Draining(draining) = self {
             draining.stopping_peers.retain(|peer, _| io.map.member(*peer).is_some());
             draining.stopping_peers.insert(node, io.now);
@@ -142,7 +142,7 @@ impl Leaving {
     }
 
     /// Called when the leader has not released this node yet. The request is retried later.
-    pub fn on_refused(&mut self) {
+    pub(crate) fn on_refused(&mut self) {
         if let Leaving::Draining(draining) = self {
             draining.is_requesting = false;
         }
@@ -150,7 +150,12 @@ impl Leaving {
 
     /// Called when all nodes have been released. After signals, the clients stay, so that
     /// applications get errors instead of writing to the directory below a mount.
-    pub fn on_shutdown(&mut self, io: &mut Io, metadata: &MetadataStore, shutdown: Shutdown) {
+    pub(crate) fn on_shutdown(
+        &mut self,
+        io: &mut Io,
+        metadata: &MetadataStore,
+        shutdown: Shutdown,
+    ) {
         if self.is_shut_down() || io.stage == Stage::Stopped {
             return;
         }
@@ -166,7 +171,7 @@ impl Leaving {
     }
 
     /// Stops the node after a short delay, in which its last messages are sent.
-    pub fn stop_soon(&mut self, io: &Io, reason: &'static str) {
+    pub(crate) fn stop_soon(&mut self, io: &Io, reason: &'static str) {
         if !self.is_stopping() {
             let at = io.now + STOP_GRACE;
             *self = Leaving::Stopping { at, reason, shutdown: None, announce_until: io.now };
@@ -175,7 +180,7 @@ impl Leaving {
 
     /// Whether this node asks the leader to release it. Without a signal, it does so only once it
     /// is empty, because the leader lets a node go before repair is complete if space runs out.
-    pub fn asks_to_leave(&self, io: &Io, metadata: &MetadataStore) -> bool {
+    pub(crate) fn asks_to_leave(&self, io: &Io, metadata: &MetadataStore) -> bool {
         let is_empty =
             metadata.chunks_here(io) == 0 || io.has_injected_bug(InjectedBug::DrainLeavesEarly);
         // The log does not record the replicas that a draining node announces.
@@ -183,7 +188,7 @@ impl Leaving {
     }
 
     /// `leaderless`: the time since this node last was the leader or heard from one.
-    pub fn advance(&mut self, io: &mut Io, metadata: &MetadataStore, leaderless: Duration) {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &MetadataStore, leaderless: Duration) {
         // Without a signal, the map tells whether `dfs drain` was used.
         let state = io.map.member(io.id).map(|member| member.state);
         if state == Some(MemberState::Leaving) && io.stage == Stage::Serving && !self.is_leaving() {

@@ -35,7 +35,7 @@ const TRIAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time between two trials of a node that is known to be slow.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The leader stops treating a node as slow unless the monitor repeats its report within this time.
-pub const VERDICT_VALID_FOR: Duration = Duration::from_secs(5);
+pub(crate) const VERDICT_VALID_FOR: Duration = Duration::from_secs(5);
 /// A suspect loses a trial if it takes this many times as long as the third node, plus the
 /// allowance for scheduling noise.
 const SLOWDOWN_MIN: u32 = 4;
@@ -151,7 +151,7 @@ pub(crate) struct Probes {
 
 impl Probes {
     /// Sends the probes that are due. Returns the members that have just been found slow.
-    pub fn advance(&mut self, io: &mut Io, leader: Option<NodeId>) -> Vec<NodeId> {
+    pub(crate) fn advance(&mut self, io: &mut Io, leader: Option<NodeId>) -> Vec<NodeId> {
         let mut slow = Vec::new();
         if io.stage != Stage::Serving {
             *self = Probes::default();
@@ -188,7 +188,7 @@ impl Probes {
     }
 
     /// Called when a client reports the node as slow.
-    pub fn on_report(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn on_report(&mut self, now: Time, node: NodeId) {
         if let Some(watch) = self.watches.get_mut(&node)
             && now >= watch.ignores_reports_until
             && !watch.is_reported
@@ -199,7 +199,7 @@ impl Probes {
 
     /// Records the result of a probe of `to`, which is `watched` or its reference. `returned` is
     /// the echo's arrival time, or `None` on failure.
-    pub fn on_end(&mut self, to: NodeId, watched: NodeId, returned: Option<Time>) {
+    pub(crate) fn on_end(&mut self, to: NodeId, watched: NodeId, returned: Option<Time>) {
         let Some(watch) = self.watches.get_mut(&watched) else { return };
         let echo = if to == watched { &mut watch.echo } else { &mut watch.reference };
         if let Some(Echo::Pending { sent }) = *echo {

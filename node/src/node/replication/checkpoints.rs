@@ -27,22 +27,22 @@ pub(crate) struct Checkpoints {
 
 impl Checkpoints {
     /// Whether this node has a checkpoint at the same index with a different hash.
-    pub fn contradicts(&self, other: Checkpoint) -> bool {
+    pub(crate) fn contradicts(&self, other: Checkpoint) -> bool {
         self.checkpoints.iter().any(|own| own.index == other.index && own.hash != other.hash)
     }
 
     /// Whether this node had the same state at the same entry.
-    pub fn contains(&self, other: Checkpoint) -> bool {
+    pub(crate) fn contains(&self, other: Checkpoint) -> bool {
         self.checkpoints.contains(&other)
     }
 
     /// The newest checkpoint.
-    pub fn last(&self) -> Checkpoint {
+    pub(crate) fn last(&self) -> Checkpoint {
         self.checkpoints.back().copied().unwrap_or_default()
     }
 
     /// Adds the newest checkpoint.
-    pub fn push(&mut self, checkpoint: Checkpoint) {
+    pub(crate) fn push(&mut self, checkpoint: Checkpoint) {
         if self.checkpoints.len() >= CHECKPOINTS_MAX {
             self.checkpoints.pop_front();
         }
@@ -50,7 +50,7 @@ impl Checkpoints {
     }
 
     /// Called when a Raft snapshot has replaced the namespace.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.checkpoints.clear();
         self.unskipped_since = None;
     }
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     impl Checkpoints {
-        pub fn with(checkpoint: Checkpoint) -> Checkpoints {
+        pub(crate) fn with(checkpoint: Checkpoint) -> Checkpoints {
             Checkpoints { checkpoints: [checkpoint].into(), ..Checkpoints::default() }
         }
     }

@@ -47,7 +47,7 @@ pub(crate) struct ClusterClock {
 }
 
 impl ClusterClock {
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         ClusterClock {
             anchor: (now, Timestamp::default()),
             is_slewing: false,
@@ -60,7 +60,7 @@ impl ClusterClock {
     /// Called when this node becomes the leader. Cluster time continues from the log. It is set to
     /// the wall clock only if the cluster is new or the wall clock is slightly ahead. A small lead
     /// is expected, because the log's timestamps reached this node with a delay.
-    pub fn begin_term(&mut self, now: Time, wall: Timestamp, is_new_cluster: bool) {
+    pub(crate) fn begin_term(&mut self, now: Time, wall: Timestamp, is_new_cluster: bool) {
         let expected = self.time(now);
         let is_close = wall > expected && wall <= expected.after(CLOCK_SKEW_MAX);
         self.anchor = (now, if is_new_cluster || is_close { wall } else { expected });
@@ -71,17 +71,17 @@ impl ClusterClock {
 
     /// Called after this process was paused. The reference clock was not observed meanwhile, so the
     /// pause does not count toward [`STEADY_AFTER`].
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.steady.1 = self.steady.1 + pause;
     }
 
-    pub fn end_term(&mut self) {
+    pub(crate) fn end_term(&mut self) {
         (self.leads, self.is_slewing) = (false, false);
     }
 
     /// Cluster time, as far as this node knows it. This never falls back to the local wall clock,
     /// because a newly elected leader may timestamp commands before [`Self::begin_term`] is called.
-    pub fn time(&self, now: Time) -> Timestamp {
+    pub(crate) fn time(&self, now: Time) -> Timestamp {
         let (at, time) = self.anchor;
         let elapsed = now.since(at);
         time.after(if self.is_slewing { slewed(elapsed) } else { elapsed })
@@ -96,7 +96,7 @@ impl ClusterClock {
     ///
     /// `is_unused` means that no file has a timestamp yet, so the leader may have set the clock
     /// back.
-    pub fn on_applied(&mut self, now: Time, entry_time: Timestamp, is_unused: bool) {
+    pub(crate) fn on_applied(&mut self, now: Time, entry_time: Timestamp, is_unused: bool) {
         let (at, before) = self.anchor;
         let earliest = if self.leads {
             self.time(now)
@@ -111,7 +111,7 @@ impl ClusterClock {
 
     /// The reference time: the median of the members' wall clocks, or `own` if there are fewer than
     /// three.
-    pub fn reference_wall(
+    pub(crate) fn reference_wall(
         &self,
         now: Time,
         own: Timestamp,
@@ -128,7 +128,7 @@ impl ClusterClock {
     /// Called periodically on the leader. Steps or slews cluster time toward `wall`, and warns once
     /// if they differ too much. Returns whether a log entry is needed to publish the corrected
     /// time. For `is_unused`, see [`Self::on_applied`].
-    pub fn follow_wall(&mut self, now: Time, wall: Timestamp, is_unused: bool) -> bool {
+    pub(crate) fn follow_wall(&mut self, now: Time, wall: Timestamp, is_unused: bool) -> bool {
         let time = self.time(now);
         let clock = WallClock::new(now, wall);
         let has_stepped = clock.0.abs_diff(self.steady.0.0) > CLOCK_SKEW_MAX.as_nanos();
@@ -169,7 +169,7 @@ pub(crate) struct WallClock(i128);
 
 impl WallClock {
     /// The clock that shows `wall` at `now`.
-    pub fn new(now: Time, wall: Timestamp) -> Self {
+    pub(crate) fn new(now: Time, wall: Timestamp) -> Self {
         let wall_nanos = i128::from(wall.seconds) * NANOS_PER_SECOND + i128::from(wall.nanos);
         WallClock(wall_nanos - i128::from(now.0))
     }

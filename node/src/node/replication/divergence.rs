@@ -18,7 +18,7 @@ use crate::raft::Output;
 
 impl MetadataStore {
     /// Applies an entry. Returns `None` if it caused a panic and was rolled back.
-    pub fn apply(
+    pub(crate) fn apply(
         &mut self,
         index: u64,
         entry: &LogEntry,
@@ -47,19 +47,19 @@ impl MetadataStore {
         Some(result)
     }
 
-    pub fn is_halted(&self) -> bool {
+    pub(crate) fn is_halted(&self) -> bool {
         self.group.as_ref().is_some_and(|group| group.is_halted())
     }
 
     /// Stops applying entries. `next` is the entry that could not be applied, if any.
-    pub fn halt(&mut self, next: Option<Output>) {
+    pub(crate) fn halt(&mut self, next: Option<Output>) {
         if let Some(group) = &mut self.group {
             group.halt(next);
         }
     }
 
     /// Skips the entry that could not be applied, once the leader has ordered the skip.
-    pub fn skip(&mut self, index: u64) {
+    pub(crate) fn skip(&mut self, index: u64) {
         self.checkpoints.skipped = self.checkpoints.skipped.max(index);
         if self.is_halted()
             && self.namespace.applied() + 1 == index
@@ -71,7 +71,7 @@ impl MetadataStore {
     }
 
     /// The state that the leader needs to detect divergence.
-    pub fn namespace_report(&self, io: &Io) -> MetadataReport {
+    pub(crate) fn namespace_report(&self, io: &Io) -> MetadataReport {
         MetadataReport {
             level: io.config.level,
             applied: self.namespace.applied(),
@@ -81,7 +81,7 @@ impl MetadataStore {
     }
 
     /// Executes the leader's order to skip an entry, or to halt because this node has diverged.
-    pub fn on_divergence_order(&mut self, leader: NodeId, order: MetadataDirective) {
+    pub(crate) fn on_divergence_order(&mut self, leader: NodeId, order: MetadataDirective) {
         self.skip(order.skipped);
         // Halt if this node applied an entry that the others skipped, as a learner or an absent
         // voter may have done. Otherwise this node could become the leader before a checkpoint

@@ -105,14 +105,14 @@ pub(crate) struct SnapshotTransfers {
 impl SnapshotTransfers {
     /// Called when a node is too far behind the log, or has halted. Queues a snapshot for the node.
     /// Does nothing if a transfer to the node is already running.
-    pub fn request(&mut self, to: NodeId) {
+    pub(crate) fn request(&mut self, to: NodeId) {
         if self.outgoing.as_ref().is_none_or(|outgoing| outgoing.to != to) {
             self.waiting.insert(to);
         }
     }
 
     /// Called when the receiver has acknowledged the slices below `next`.
-    pub fn on_progress(&mut self, now: Time, from: NodeId, id: u64, next: u32) {
+    pub(crate) fn on_progress(&mut self, now: Time, from: NodeId, id: u64, next: u32) {
         if let Some(outgoing) =
             self.outgoing.as_mut().filter(|outgoing| outgoing.to == from && outgoing.id == id)
         {
@@ -122,7 +122,7 @@ impl SnapshotTransfers {
     }
 
     /// Extends the send and receive timeouts by the time for which this process was paused.
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         if let Some(outgoing) = &mut self.outgoing {
             outgoing.last_contact = outgoing.last_contact + pause;
         }
@@ -131,13 +131,13 @@ impl SnapshotTransfers {
         }
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.outgoing.as_ref().map_or(Time::NEVER, |outgoing| outgoing.last_contact + STALL_MAX)
     }
 
     /// Sends as many slices as the window allows. Begins and ends transfers. `free` is the node's
     /// free memory.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, free: u64) {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore, free: u64) {
         let room = match io.config.memory {
             0 => u64::MAX, // A vote-only node has no memory limit.
             memory => free + (memory / RETAINED_SHARE).max(RETAINED_BYTES_MIN),
@@ -175,7 +175,7 @@ impl SnapshotTransfers {
     }
 
     /// Called when this node is not the leader. Stops sending snapshots.
-    pub fn stop_sending(&mut self, metadata: &mut MetadataStore) {
+    pub(crate) fn stop_sending(&mut self, metadata: &mut MetadataStore) {
         self.waiting.clear();
         if self.outgoing.take().is_some() {
             metadata.namespace.end_snapshot();
@@ -254,20 +254,20 @@ impl SnapshotTransfers {
 /// Receiving.
 impl SnapshotTransfers {
     /// Drops a partial snapshot from an earlier leader, which will never be completed.
-    pub fn on_new_leader(&mut self, leader: NodeId) {
+    pub(crate) fn on_new_leader(&mut self, leader: NodeId) {
         self.incoming = self.incoming.take().filter(|incoming| incoming.from == leader);
     }
 
     /// Called when the leader designates this node a data node. That message may predate the
     /// transfer, so a partial snapshot is dropped only once it has stalled.
-    pub fn on_demoted(&mut self, now: Time) {
+    pub(crate) fn on_demoted(&mut self, now: Time) {
         self.incoming.take_if(|incoming| now >= incoming.last_contact + STALL_MAX);
     }
 
     /// Called before each slice. Discards the old namespace if the snapshot has outgrown the node's
     /// `free` memory. Fails with `Conflict`, and ends the transfer, if the node has caught up from
     /// the log instead.
-    pub fn make_room(
+    pub(crate) fn make_room(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -303,7 +303,7 @@ impl SnapshotTransfers {
 
     /// Processes a slice. Slices of one transfer arrive in order. After a gap this returns an
     /// error, and the sender must begin a new transfer.
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,

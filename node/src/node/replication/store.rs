@@ -124,7 +124,7 @@ pub(crate) struct MetadataStore {
 }
 
 impl MetadataStore {
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         MetadataStore {
             group: None,
             data_node: None,
@@ -142,13 +142,13 @@ impl MetadataStore {
     }
 
     /// Returns the term in which this node leads, if it believes that it is the leader.
-    pub fn leader_term(&self) -> Option<Term> {
+    pub(crate) fn leader_term(&self) -> Option<Term> {
         self.group.as_ref().filter(|group| group.is_leader()).map(|group| group.term())
     }
 
     /// Heartbeats with a term lower than this are stale. A data node ignores its own Raft term: if
     /// it campaigned without the other nodes noticing, that term may be higher than any leader's.
-    pub fn term(&self, io: &Io) -> Term {
+    pub(crate) fn term(&self, io: &Io) -> Term {
         let group = self.group.as_ref().filter(|_| io.map.is_metadata_node(io.id));
         let raft_term = group.map(|group| group.term()).unwrap_or_default();
         self.data_node.map_or(raft_term, |data_node| data_node.term.max(raft_term))
@@ -156,7 +156,7 @@ impl MetadataStore {
 
     /// How many chunks the metadata lists as stored on this node. A data node takes the count from
     /// the leader's last heartbeat.
-    pub fn chunks_here(&self, io: &Io) -> u64 {
+    pub(crate) fn chunks_here(&self, io: &Io) -> u64 {
         match self.data_node {
             Some(data_node) => data_node.membership.copies,
             None => self.namespace.chunks_on(io.id) + self.namespace.discarded.chunks_here,
@@ -164,7 +164,7 @@ impl MetadataStore {
     }
 
     /// The Raft leader or, on a data node, the sender of the last heartbeat.
-    pub fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         match self.data_node {
             Some(data_node) => Some(data_node.leader),
             None => self.group.as_ref().and_then(|group| group.leader()),
@@ -172,13 +172,13 @@ impl MetadataStore {
     }
 
     /// Whether this node has a copy of its cluster's namespace.
-    pub fn has_namespace(&self, io: &Io) -> bool {
+    pub(crate) fn has_namespace(&self, io: &Io) -> bool {
         io.cluster.0 != 0 && self.namespace.map().cluster == io.cluster
     }
 
     /// Frees the old namespace on another thread. That may take seconds, and blocking the event
     /// loop for so long would get this node declared dead.
-    pub fn replace_namespace(&mut self, io: &mut Io, namespace: Namespace) {
+    pub(crate) fn replace_namespace(&mut self, io: &mut Io, namespace: Namespace) {
         let old = std::mem::replace(&mut self.namespace, namespace);
         if old.applied() > 0 {
             io.push_output(NodeOutput::Discard(Arc::new(old)));
@@ -187,24 +187,24 @@ impl MetadataStore {
     }
 
     /// Frees the Raft log and the namespace.
-    pub fn reset(&mut self, io: &mut Io) {
+    pub(crate) fn reset(&mut self, io: &mut Io) {
         self.replace_namespace(io, Namespace::new(SpaceLimits::default()));
         *self = MetadataStore::new(io.now);
     }
 
     /// Index of the last entry in this node's log, whether it is committed or not.
-    pub fn last_index(&self) -> u64 {
+    pub(crate) fn last_index(&self) -> u64 {
         self.group.as_ref().map_or(0, |group| group.last_index())
     }
 
-    pub fn cluster_time(&self, io: &Io) -> Timestamp {
+    pub(crate) fn cluster_time(&self, io: &Io) -> Timestamp {
         self.clock.time(io.now)
     }
 
     /// Proposes a command. Fails with `NotLeader`, or with `Busy` if too much is uncommitted. Omits
     /// any parts of the command that were quarantined after causing a panic, and fails with
     /// `Internal` if nothing remains.
-    pub fn propose(&mut self, io: &Io, command: Command) -> Result<(), Status> {
+    pub(crate) fn propose(&mut self, io: &Io, command: Command) -> Result<(), Status> {
         let level = match &command {
             Command::Raise(raise) => raise.level,
             _ => self.namespace.level(),
@@ -230,7 +230,11 @@ impl MetadataStore {
     }
 
     /// Decodes a committed entry, or takes it from the cache. Fails like [`LogEntry::decode`].
-    pub fn decode(&mut self, data: &[u8], own_level: Level) -> Result<LogEntry, Undecodable> {
+    pub(crate) fn decode(
+        &mut self,
+        data: &[u8],
+        own_level: Level,
+    ) -> Result<LogEntry, Undecodable> {
         self.unapplied_bytes = self.unapplied_bytes.saturating_sub(data.len());
         self.queued_bytes = self.queued_bytes.saturating_sub(data.len());
         // Comparing addresses is safe, because the cache keeps its buffers alive.
@@ -243,7 +247,7 @@ impl MetadataStore {
     }
 
     /// Whether so much is queued behind the last applied entry that inline data delays others.
-    pub fn has_backlog(&self, now: Time) -> bool {
+    pub(crate) fn has_backlog(&self, now: Time) -> bool {
         self.queued_bytes > 0 && now.since(self.queued_since) >= BURST_TIME
     }
 
@@ -259,7 +263,7 @@ impl MetadataStore {
     }
 
     /// The encoded size of a command. Fails if `propose` could not encode it.
-    pub fn length(&self, command: &Command) -> Result<usize, Status> {
+    pub(crate) fn length(&self, command: &Command) -> Result<usize, Status> {
         let length = || codec::length(command, limits::RAFT_MESSAGE_BYTES_MAX);
         self.namespace.level().in_cluster(length).map_err(|status| match &self.group {
             Some(group) => encoding_error(group, status),
@@ -268,7 +272,7 @@ impl MetadataStore {
     }
 
     /// Proposes a leader task's command. Does nothing if a command for the same task is pending.
-    pub fn propose_task(&mut self, io: &Io, task: LeaderTask, command: Command) {
+    pub(crate) fn propose_task(&mut self, io: &Io, task: LeaderTask, command: Command) {
         if self.tasks.begin(io.now, task)
             && let Err(status) = self.propose(io, command)
         {
@@ -282,7 +286,7 @@ impl MetadataStore {
     ///
     /// Clients retry when the log is slow. A retry adds no entry, because duplicate entries would
     /// overload a slow log further and let a client add entries without limit.
-    pub fn propose_for(&mut self, io: &mut Io, reply_to: ReplyTo, command: Command) -> bool {
+    pub(crate) fn propose_for(&mut self, io: &mut Io, reply_to: ReplyTo, command: Command) -> bool {
         let key = ProposalKey::of(&command);
         if let Some(key) = key.filter(ProposalKey::is_unique)
             && let Some(waiting) = self.replies.get_mut(&key)
@@ -317,47 +321,52 @@ impl MetadataStore {
     }
 
     /// Number of requests whose command is not applied yet.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.replies.len()
     }
 
     /// Whether a client's request to open this session is in the log but not yet applied.
-    pub fn is_opening(&self, session: SessionId) -> bool {
+    pub(crate) fn is_opening(&self, session: SessionId) -> bool {
         self.replies.contains_key(&ProposalKey::OpenSession(session))
     }
 
     /// The number of sessions, including those that are proposed.
-    pub fn session_count(&self) -> usize {
+    pub(crate) fn session_count(&self) -> usize {
         let key = |id| ProposalKey::OpenSession(SessionId(id));
         self.namespace.sessions().len() + self.replies.range(key(0)..=key(u64::MAX)).count()
     }
 
     /// Whether a requested membership change is in the log but not yet applied.
-    pub fn is_member_changing(&self) -> bool {
+    pub(crate) fn is_member_changing(&self) -> bool {
         let all = ProposalKey::SetMember(NodeId(0))..=ProposalKey::MarkDead(NodeId(u64::MAX));
         self.replies.range(all).next().is_some()
     }
 
     /// Redirects the reply for a request in the log to its latest retry.
-    pub fn redirect_reply(&mut self, session: SessionId, number: RequestNumber, reply_to: ReplyTo) {
+    pub(crate) fn redirect_reply(
+        &mut self,
+        session: SessionId,
+        number: RequestNumber,
+        reply_to: ReplyTo,
+    ) {
         if let Some(waiting) = self.replies.get_mut(&ProposalKey::Request(session, number)) {
             *waiting = reply_to;
         }
     }
 
     /// Whether a peer waits for the outcome of the command.
-    pub fn is_awaited(&self, command: &Command) -> bool {
+    pub(crate) fn is_awaited(&self, command: &Command) -> bool {
         ProposalKey::of(command).is_some_and(|key| self.replies.contains_key(&key))
     }
 
     /// Called when a command was applied. Returns where to send its outcome, if a peer waits for
     /// it.
-    pub fn take_reply(&mut self, command: &Command) -> Option<ReplyTo> {
+    pub(crate) fn take_reply(&mut self, command: &Command) -> Option<ReplyTo> {
         self.replies.remove(&ProposalKey::of(command)?)
     }
 
     /// Removes and returns all waiting requests, at the end of the term.
-    pub fn take_replies(&mut self) -> Vec<ReplyTo> {
+    pub(crate) fn take_replies(&mut self) -> Vec<ReplyTo> {
         self.proposed.clear();
         self.unapplied_bytes = 0;
         self.queued_bytes = 0;
@@ -365,7 +374,7 @@ impl MetadataStore {
     }
 
     /// Answers an operation whose outcome needs no entry in the log.
-    pub fn reply_to_op(&self, io: &mut Io, reply_to: ReplyTo, replied: OpReply) {
+    pub(crate) fn reply_to_op(&self, io: &mut Io, reply_to: ReplyTo, replied: OpReply) {
         let term = self.leader_term().unwrap_or_default();
         let epoch = io.map.epoch;
         let response =
@@ -373,7 +382,7 @@ impl MetadataStore {
         io.reply(reply_to, Ok(response), Bytes::new());
     }
 
-    pub fn fail(&self, io: &mut Io, reply_to: ReplyTo, status: Status) {
+    pub(crate) fn fail(&self, io: &mut Io, reply_to: ReplyTo, status: Status) {
         let failure = if status == Status::NotLeader {
             self.not_leader(io)
         } else {
@@ -399,7 +408,7 @@ impl MetadataStore {
     }
 
     /// Called when an entry, or a change of the configuration, was applied.
-    pub fn on_applied(&mut self, now: Time, index: u64, term: Term) {
+    pub(crate) fn on_applied(&mut self, now: Time, index: u64, term: Term) {
         self.applied_term = term;
         let is_unused = self.namespace.may_set_time_back();
         self.clock.on_applied(now, self.namespace.time(), is_unused);
@@ -415,7 +424,7 @@ impl MetadataStore {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.namespace.check_invariants();
         assert!(self.replies.len() <= PROPOSALS_MAX);
     }

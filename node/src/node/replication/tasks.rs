@@ -58,7 +58,7 @@ pub(crate) enum LeaderTask {
 
 impl LeaderTask {
     /// The task that an applied command completes. Never `ChangeVoters` or `PublishTime`.
-    pub fn completed_by(command: &Command) -> Option<Self> {
+    pub(crate) fn completed_by(command: &Command) -> Option<Self> {
         match command {
             Command::CreateCluster { .. } => Some(Self::FormCluster),
             Command::SetLimits(_) => Some(Self::SetLimits),
@@ -91,19 +91,19 @@ pub(crate) struct LeaderTasks {
 }
 
 impl LeaderTasks {
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         LeaderTasks { proposed: BTreeMap::new(), next_round: now }
     }
 
     /// When the leader has to look for tasks again.
-    pub fn next_round(&self) -> Time {
+    pub(crate) fn next_round(&self) -> Time {
         self.next_round
     }
 
     /// Whether it is time to look for tasks. If so, schedules the next round for the next
     /// heartbeat, so that an idle leader wakes once for both. [`Self::run_round_at`] starts the
     /// round earlier when the state changes.
-    pub fn begin_round(&mut self, now: Time, next_heartbeat: Time) -> bool {
+    pub(crate) fn begin_round(&mut self, now: Time, next_heartbeat: Time) -> bool {
         let is_due = self.next_round <= now;
         if is_due {
             self.next_round = next_heartbeat;
@@ -115,12 +115,12 @@ impl LeaderTasks {
     }
 
     /// Starts the next round immediately, because the state has changed.
-    pub fn run_round_at(&mut self, now: Time) {
+    pub(crate) fn run_round_at(&mut self, now: Time) {
         self.next_round = now;
     }
 
     /// Whether the task may be proposed now. If so, records it as proposed.
-    pub fn begin(&mut self, now: Time, task: LeaderTask) -> bool {
+    pub(crate) fn begin(&mut self, now: Time, task: LeaderTask) -> bool {
         if self.proposed.get(&task).is_some_and(|&until| now < until) {
             return false;
         }
@@ -129,7 +129,7 @@ impl LeaderTasks {
     }
 
     /// The sessions that are about to lose something, and the first inode of each revocation.
-    pub fn revocations(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
+    pub(crate) fn revocations(&self) -> impl Iterator<Item = (SessionId, InodeId)> {
         self.proposed.keys().filter_map(|task| match *task {
             LeaderTask::Revoke(session, ino) => Some((session, ino)),
             _ => None,
@@ -137,7 +137,7 @@ impl LeaderTasks {
     }
 
     /// Called when the task's command was applied.
-    pub fn complete(&mut self, task: LeaderTask) {
+    pub(crate) fn complete(&mut self, task: LeaderTask) {
         self.proposed.remove(&task);
     }
 }

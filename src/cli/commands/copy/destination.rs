@@ -21,37 +21,37 @@ use crate::host::mounts;
 use crate::store::{Store, TreePath};
 
 /// The marker attribute. It is never copied.
-pub const MARKER_XATTR: &[u8] = b"user.dfs.copy-of";
+pub(crate) const MARKER_XATTR: &[u8] = b"user.dfs.copy-of";
 /// A second marker on downloads, with the source cluster's node addresses. It is never copied.
 const NODES_XATTR: &[u8] = b"user.dfs.copy-from";
 /// A third one, with the latest [`Version`] that the download may have files of.
 const VERSION_XATTR: &[u8] = b"user.dfs.copy-version";
 
-pub fn is_marker(attribute: &[u8]) -> bool {
+pub(crate) fn is_marker(attribute: &[u8]) -> bool {
     [MARKER_XATTR, NODES_XATTR, VERSION_XATTR].contains(&attribute)
 }
 
 /// Whether the path selects only a directory's contents: `.`, `..`, `dir/.` or `/`. Trailing
 /// slashes make no difference.
-pub fn selects_contents(source: &OsStr) -> bool {
+pub(crate) fn selects_contents(source: &OsStr) -> bool {
     let last = source.as_bytes().split(|&byte| byte == b'/').rfind(|name| !name.is_empty());
     matches!(last, None | Some(b"." | b".."))
 }
 
 /// Returns the marker for copies of a local directory.
-pub fn marker_for(source: &Path) -> io::Result<Vec<u8>> {
+pub(crate) fn marker_for(source: &Path) -> io::Result<Vec<u8>> {
     let machine = identity::identity() + " ";
     Ok([machine.as_bytes(), fs::canonicalize(source)?.as_os_str().as_bytes()].concat())
 }
 
 /// Whether to create the copy inside the existing target directory. Returns false if the markers
 /// match: the target is then an earlier copy of this source, and is updated in place.
-pub fn copies_into(source_marker: Option<&[u8]>, target_marker: Option<&[u8]>) -> bool {
+pub(crate) fn copies_into(source_marker: Option<&[u8]>, target_marker: Option<&[u8]>) -> bool {
     source_marker.is_none() || source_marker != target_marker
 }
 
 /// Identifies the cluster directory that a download comes from.
-pub struct Origin {
+pub(crate) struct Origin {
     /// The cluster ID, a space, and the path.
     marker: Vec<u8>,
     /// Space-separated node addresses.
@@ -59,7 +59,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    pub fn new(map: &ClusterMap, path: &TreePath) -> Self {
+    pub(crate) fn new(map: &ClusterMap, path: &TreePath) -> Self {
         let marker = [map.cluster.to_string().as_bytes(), b" ", &path.bytes()].concat();
         let nodes = map.members.iter().map(|member| member.address.to_string());
         Origin { marker, nodes: nodes.collect::<Vec<_>>().join(" ") }
@@ -67,7 +67,7 @@ impl Origin {
 
     /// Sets the markers on the local copy. Without xattr support, repeating the command nests a
     /// second copy in the first, as `cp -r` does. The version is unknown until the copy ends.
-    pub fn mark(&self, copy: &Path, version: Option<Version>) -> io::Result<()> {
+    pub(crate) fn mark(&self, copy: &Path, version: Option<Version>) -> io::Result<()> {
         if !copy.is_dir() {
             return Ok(());
         }
@@ -82,7 +82,7 @@ impl Origin {
 
     /// Whether the local directory is a copy of this source, possibly from before a restart that
     /// lost none of the copied changes.
-    pub fn is_source_of(&self, store: &Store, directory: &Path) -> Result<bool, Failure> {
+    pub(crate) fn is_source_of(&self, store: &Store, directory: &Path) -> Result<bool, Failure> {
         let Some(marker) = attribute(directory, MARKER_XATTR) else { return Ok(false) };
         let version =
             || serde_json::from_slice::<Version>(&attribute(directory, VERSION_XATTR)?).ok();
@@ -93,7 +93,7 @@ impl Origin {
 
     /// Whether the local directory is a copy of the same path from a cluster that the current one
     /// has replaced. Assumes so if the two clusters share a node address but have different IDs.
-    pub fn is_lost_source_of(&self, directory: &Path) -> bool {
+    pub(crate) fn is_lost_source_of(&self, directory: &Path) -> bool {
         let nodes = attribute(directory, NODES_XATTR).unwrap_or_default();
         let has_node = |node: &str| nodes.split(|&b| b == b' ').any(|old| old == node.as_bytes());
         attribute(directory, MARKER_XATTR).is_some_and(|marker| {
@@ -111,7 +111,7 @@ fn attribute(path: &Path, name: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Rejects sources with the same base name, which would overwrite or merge with each other.
-pub fn reject_duplicate_names(sources: &[PathBuf]) -> Result<(), Failure> {
+pub(crate) fn reject_duplicate_names(sources: &[PathBuf]) -> Result<(), Failure> {
     let mut names = HashMap::new();
     for source in sources.iter().filter(|source| !selects_contents(source.as_os_str())) {
         let first = source.file_name().and_then(|name| names.insert(name, source));
@@ -127,7 +127,7 @@ pub fn reject_duplicate_names(sources: &[PathBuf]) -> Result<(), Failure> {
 }
 
 /// Rejects uploading a mounted directory into itself, which would recurse forever.
-pub fn reject_copy_into_itself(
+pub(crate) fn reject_copy_into_itself(
     store: &Store,
     source: &Path,
     stat: &Metadata,
@@ -162,7 +162,12 @@ pub fn reject_copy_into_itself(
 
 /// Recognizes a directory in a mount that does not tell its cluster. Inode numbers would not do,
 /// because a mount alters them once it has switched to a restored cluster.
-pub fn has_same_ctime(store: &Store, local: &Path, before: &Metadata, path: &TreePath) -> bool {
+pub(crate) fn has_same_ctime(
+    store: &Store,
+    local: &Path,
+    before: &Metadata,
+    path: &TreePath,
+) -> bool {
     let (Ok(found), Ok(after)) = (store.lookup(path), fs::symlink_metadata(local)) else {
         return false;
     };

@@ -32,7 +32,7 @@ const WRITERS: usize = 8;
 const ATTEMPTS_MAX: u32 = 3;
 
 /// A file to download.
-pub struct FileRequest {
+pub(crate) struct FileRequest {
     pub attributes: Attributes,
     pub metadata: EntryMetadata,
     pub local: PathBuf,
@@ -48,7 +48,7 @@ struct PartialFile {
     read_error: Option<Status>,
 }
 
-pub struct Fetcher<'a> {
+pub(crate) struct Fetcher<'a> {
     client: &'a Client,
     files: Vec<FileRequest>,
     bytes: u64,
@@ -59,7 +59,7 @@ pub struct Fetcher<'a> {
 }
 
 impl<'a> Fetcher<'a> {
-    pub fn new(client: &'a Client) -> Self {
+    pub(crate) fn new(client: &'a Client) -> Self {
         Fetcher {
             client,
             files: Vec::new(),
@@ -70,7 +70,7 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Adds a non-directory to the current batch.
-    pub fn add(&mut self, request: FileRequest) {
+    pub(crate) fn add(&mut self, request: FileRequest) {
         let Attributes { ino, links, .. } = request.attributes;
         if links > 1 {
             if self.links.contains_key(&ino) {
@@ -83,7 +83,7 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Updates the recorded hard link paths before the local subtree `from` is renamed to `to`.
-    pub fn rename(&mut self, from: &Path, to: &Path) {
+    pub(crate) fn rename(&mut self, from: &Path, to: &Path) {
         for first in self.links.values_mut() {
             if let Ok(rest) = first.strip_prefix(from) {
                 *first = to.components().chain(rest.components()).collect();
@@ -92,17 +92,21 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Stops using the files at or below `local` as targets of hard links.
-    pub fn forget(&mut self, local: &Path) {
+    pub(crate) fn forget(&mut self, local: &Path) {
         self.links.retain(|_, first| !first.starts_with(local));
     }
 
     /// Whether it is time to call [`Fetcher::fetch`].
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.files.len() >= BATCH_FILES || self.bytes >= BATCH_BYTES
     }
 
     /// Downloads the current batch.
-    pub fn fetch(&mut self, report: &mut Report, progress: &mut Progress) -> Result<(), Failure> {
+    pub(crate) fn fetch(
+        &mut self,
+        report: &mut Report,
+        progress: &mut Progress,
+    ) -> Result<(), Failure> {
         self.bytes = 0;
         let mut requests = std::mem::take(&mut self.files);
         for attempt in 1..=ATTEMPTS_MAX {
@@ -261,7 +265,7 @@ impl<'a> Fetcher<'a> {
 
 /// Returns `Ok(error)` if a write error affects only this entry. Fails if the destination is full,
 /// over quota or read-only, which would affect all remaining entries too.
-pub fn unless_fatal(local: &Path, error: io::Error) -> Result<io::Error, Failure> {
+pub(crate) fn unless_fatal(local: &Path, error: io::Error) -> Result<io::Error, Failure> {
     if matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem) {
         return Err(Failure::local(format!("cannot write {}", local.display()), &error));
     }

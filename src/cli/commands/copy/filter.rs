@@ -10,10 +10,10 @@ use std::path::Path;
 
 use crate::output;
 
-pub struct Filter(Vec<Pattern>);
+pub(crate) struct Filter(Vec<Pattern>);
 
 impl Filter {
-    pub fn new(patterns: &[OsString]) -> Self {
+    pub(crate) fn new(patterns: &[OsString]) -> Self {
         let parse = |pattern: &OsString| {
             let parsed = Pattern::parse(pattern.as_bytes());
             if parsed.is_none() {
@@ -27,7 +27,7 @@ impl Filter {
 
     /// `path` is relative to the root of the copy, which is never excluded. Its ancestors are not
     /// checked, because callers do not descend into excluded directories.
-    pub fn excludes(&self, path: &Path, is_directory: bool) -> bool {
+    pub(crate) fn excludes(&self, path: &Path, is_directory: bool) -> bool {
         let Some(name) = path.file_name() else { return false };
         let last_match = self.0.iter().rfind(|pattern| {
             let text = if pattern.is_anchored { path.as_os_str() } else { name };
@@ -37,7 +37,7 @@ impl Filter {
     }
 
     /// Whether a non-directory from the command line is excluded. Only its name is matched.
-    pub fn excludes_file(&self, source: &Path) -> bool {
+    pub(crate) fn excludes_file(&self, source: &Path) -> bool {
         source.file_name().is_some_and(|name| self.excludes(Path::new(name), false))
     }
 }

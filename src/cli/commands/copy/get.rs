@@ -84,7 +84,7 @@ struct Download<'a> {
 }
 
 /// Copies `path` in the cluster to the local path `target`.
-pub fn run(
+pub(crate) fn run(
     store: &Store,
     path: &TreePath,
     target: &Path,

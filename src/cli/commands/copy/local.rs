@@ -27,7 +27,7 @@ use crate::tree::metadata::EntryMetadata;
 
 /// The credentials of this process. Only root can preserve owners, devices and privileged extended
 /// attributes.
-pub struct Credentials {
+pub(crate) struct Credentials {
     pub is_root: bool,
     uid: u32,
     gid: u32,
@@ -35,20 +35,20 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let uid = Uid::effective();
         let gid = Gid::effective().as_raw();
         let groups = getgroups().unwrap_or_default().into_iter().map(Gid::as_raw).collect();
         Credentials { is_root: uid.is_root(), uid: uid.as_raw(), gid, groups }
     }
 
-    pub fn may_change(&self, entry: &EntryMetadata) -> bool {
+    pub(crate) fn may_change(&self, entry: &EntryMetadata) -> bool {
         self.is_root || entry.owner.0 == self.uid
     }
 
     /// Restricts source metadata to what this user may set. Drops setuid or setgid if the owner or
     /// group changes.
-    pub fn restrict(&self, metadata: &mut EntryMetadata) {
+    pub(crate) fn restrict(&self, metadata: &mut EntryMetadata) {
         metadata.xattrs.retain(|(name, _)| may_set(name, self.is_root));
         if self.is_root {
             return;
@@ -76,12 +76,12 @@ fn may_set(name: &XattrName, is_root: bool) -> bool {
 }
 
 /// Reads the full metadata of a local entry, given its lstat(2) result.
-pub fn entry_metadata(path: &Path, stat: &Metadata) -> io::Result<EntryMetadata> {
+pub(crate) fn entry_metadata(path: &Path, stat: &Metadata) -> io::Result<EntryMetadata> {
     Ok(EntryMetadata { xattrs: xattrs(path)?, ..basic_metadata(path, stat)? })
 }
 
 /// Like [`entry_metadata`], without the extended attributes, which need read permission.
-pub fn basic_metadata(path: &Path, stat: &Metadata) -> io::Result<EntryMetadata> {
+pub(crate) fn basic_metadata(path: &Path, stat: &Metadata) -> io::Result<EntryMetadata> {
     let kind = stat.file_type();
     let device = || u32::try_from(stat.rdev()).map_err(|_| io::ErrorKind::Unsupported);
     let kind = if kind.is_file() {
@@ -106,17 +106,17 @@ pub fn basic_metadata(path: &Path, stat: &Metadata) -> io::Result<EntryMetadata>
 }
 
 /// Device and inode number, which identify a local file across renames.
-pub type FileId = (u64, u64);
+pub(crate) type FileId = (u64, u64);
 
-pub fn file_id(stat: &Metadata) -> FileId {
+pub(crate) fn file_id(stat: &Metadata) -> FileId {
     (stat.dev(), stat.ino())
 }
 
-pub fn mtime(stat: &Metadata) -> Timestamp {
+pub(crate) fn mtime(stat: &Metadata) -> Timestamp {
     Timestamp { seconds: stat.mtime(), nanos: stat.mtime_nsec() as u32 }
 }
 
-pub fn set_mtime(file: &File, time: Timestamp) -> io::Result<()> {
+pub(crate) fn set_mtime(file: &File, time: Timestamp) -> io::Result<()> {
     Ok(futimens(file, &TimeSpec::UTIME_OMIT, &TimeSpec::new(time.seconds, time.nanos.into()))?)
 }
 
@@ -144,7 +144,7 @@ fn xattrs(path: &Path) -> io::Result<Vec<(XattrName, Bytes)>> {
 
 /// A message for each attribute that could not be set.
 #[derive(Default)]
-pub struct Unset {
+pub(crate) struct Unset {
     /// Owner, mode and mtime.
     pub basic: Vec<String>,
     /// Extended attributes, which many file systems do not support.
@@ -152,7 +152,7 @@ pub struct Unset {
 }
 
 /// Applies as much of the metadata as possible to a local entry.
-pub fn set_metadata(path: &Path, metadata: &EntryMetadata) -> Unset {
+pub(crate) fn set_metadata(path: &Path, metadata: &EntryMetadata) -> Unset {
     match pin(path) {
         Ok(pinned) => {
             // Even the owner needs permission to read and write extended attributes.
@@ -164,7 +164,7 @@ pub fn set_metadata(path: &Path, metadata: &EntryMetadata) -> Unset {
 }
 
 /// Like [`set_metadata`], for a path that [`pin`] has already protected against symlink races.
-pub fn set_pinned_metadata(path: &Path, metadata: &EntryMetadata) -> Unset {
+pub(crate) fn set_pinned_metadata(path: &Path, metadata: &EntryMetadata) -> Unset {
     let mut unset = Unset::default();
     let try_set = |unset: &mut Vec<String>, what: &str, set: io::Result<()>| {
         let error = set.err();
@@ -222,7 +222,7 @@ fn set_owner(path: &Path, (uid, gid): (u32, u32)) -> io::Result<()> {
 }
 
 /// Opens an entry of any type with `O_PATH`, which needs no read permission.
-pub fn open_path(path: &Path) -> io::Result<File> {
+pub(crate) fn open_path(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_PATH | libc::O_NOFOLLOW).open(path)
 }
 
@@ -238,7 +238,7 @@ fn set_mode(path: &Path, mode: u16) -> io::Result<()> {
 
 /// Gives a non-root owner the permissions needed to update an entry. Returns the previous mode if
 /// it was changed. Errors are left for the update itself to report.
-pub fn grant_owner_access(local: &Path) -> Option<u16> {
+pub(crate) fn grant_owner_access(local: &Path) -> Option<u16> {
     if Uid::effective().is_root() {
         return None;
     }
@@ -249,12 +249,12 @@ pub fn grant_owner_access(local: &Path) -> Option<u16> {
 }
 
 /// Undoes [`grant_owner_access`], given its result.
-pub fn restore_mode(local: &Path, mode: Option<u16>) -> io::Result<()> {
+pub(crate) fn restore_mode(local: &Path, mode: Option<u16>) -> io::Result<()> {
     mode.map_or(Ok(()), |mode| set_mode(&pin(local)?.path, mode))
 }
 
 /// Whether any descendant of the directory matches `is_protected`; see [`remove_all_except`].
-pub fn contains_protected(
+pub(crate) fn contains_protected(
     local: &Path,
     path: &Path,
     is_protected: &dyn Fn(&Path, bool) -> bool,
@@ -275,7 +275,7 @@ pub fn contains_protected(
 /// Removes `local` recursively, except for entries that match `is_protected` and their ancestors.
 /// `is_protected` receives each entry's path, prefixed with `path`, and whether it is a directory.
 /// Returns whether `local` is gone.
-pub fn remove_all_except(
+pub(crate) fn remove_all_except(
     local: &Path,
     path: &Path,
     is_protected: &dyn Fn(&Path, bool) -> bool,
@@ -303,7 +303,7 @@ pub fn remove_all_except(
 }
 
 /// Creates a directory that only its owner can access.
-pub fn make_directory(local: &Path) -> io::Result<()> {
+pub(crate) fn make_directory(local: &Path) -> io::Result<()> {
     fs::DirBuilder::new().mode(0o700).create(pin(local)?.path)
 }
 

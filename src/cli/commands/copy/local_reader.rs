@@ -27,11 +27,11 @@ const READERS: usize = 8;
 const ATTEMPTS_MAX: u32 = 3;
 
 /// Whether the file was modified while it was being read. Valid once all data has been consumed.
-pub type IsTorn = Rc<Cell<bool>>;
+pub(crate) type IsTorn = Rc<Cell<bool>>;
 
 /// Opens the files in parallel and reads the small ones. Anything but a regular file yields no
 /// data.
-pub fn open_all(
+pub(crate) fn open_all(
     mut files: Vec<(&mut EntryMetadata, &Path)>,
 ) -> Vec<io::Result<(Content<'static>, IsTorn)>> {
     let per_thread = files.len().div_ceil(READERS).max(READERS);
@@ -103,7 +103,7 @@ fn open(metadata: &mut EntryMetadata, path: &Path) -> io::Result<Opened> {
 
 /// Iterates over a file's data in pieces that never cross a 1 MiB boundary. Skips holes, and
 /// pieces that contain only zeros.
-pub struct DataReader {
+pub(crate) struct DataReader {
     file: File,
     /// Size and mtime when the file was opened.
     initial: (u64, Timestamp),
@@ -114,7 +114,7 @@ pub struct DataReader {
 }
 
 impl DataReader {
-    pub fn new(file: File, stat: &Metadata) -> Self {
+    pub(crate) fn new(file: File, stat: &Metadata) -> Self {
         let has_holes = stat.blocks().saturating_mul(512) < stat.size();
         let data_end = if has_holes { 0 } else { stat.size() };
         let initial = (stat.size(), local::mtime(stat));

@@ -2,17 +2,17 @@
 //! preserve metadata like `cp -a` and skip unchanged files like rsync. With `--tar`, the local side
 //! is an archive.
 
-pub mod archive;
+pub(crate) mod archive;
 pub(super) mod destination;
 mod fetch;
 mod filter;
-pub mod get;
-pub mod local;
-pub mod local_reader;
+pub(crate) mod get;
+pub(crate) mod local;
+pub(crate) mod local_reader;
 mod pinned;
 mod plan;
-pub mod put;
+pub(crate) mod put;
 mod report;
-pub mod sparse;
+pub(crate) mod sparse;
 mod temporary;
 mod timestamps;

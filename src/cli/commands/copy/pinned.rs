@@ -10,14 +10,14 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 
 /// A path whose parent directory is held open, so that it cannot be swapped.
-pub struct Pinned {
+pub(crate) struct Pinned {
     /// `/proc/self/fd/N/name`, or the original path if it could not be pinned.
     pub path: PathBuf,
     _directory: Option<File>,
 }
 
 /// Pins the parent directory of `path`. Fails if any ancestor is a symlink.
-pub fn pin(path: &Path) -> io::Result<Pinned> {
+pub(crate) fn pin(path: &Path) -> io::Result<Pinned> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok(Pinned { path: path.to_path_buf(), _directory: None });
     };

@@ -15,7 +15,7 @@ use crate::tree::metadata::EntryMetadata;
 
 /// What it takes to make a destination entry match its source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     Create,
     /// Replace a non-directory with another.
     Overwrite,
@@ -28,7 +28,7 @@ pub enum Action {
 
 /// Chooses the action for one entry. As in rsync, files of equal size and mtime are presumed to
 /// have equal contents.
-pub fn action(source: &EntryMetadata, existing: Option<&EntryMetadata>) -> Action {
+pub(crate) fn action(source: &EntryMetadata, existing: Option<&EntryMetadata>) -> Action {
     let Some(old) = existing else { return Action::Create };
     // A directory's mtime changes with its contents and is always set at the end of the copy.
     let mtime_differs = !source.is_directory() && source.mtime != old.mtime;
@@ -52,7 +52,11 @@ pub fn action(source: &EntryMetadata, existing: Option<&EntryMetadata>) -> Actio
 /// Whether copying `SRC/.` gives an existing target the owner, mode and mtime of `SRC`, as in
 /// rsync. False if either is a shared directory, such as `/tmp` or the cluster's root: the copy
 /// would make a shared target private, or a private target world-writable.
-pub fn adopts_metadata(source: &EntryMetadata, target: &EntryMetadata, user: &Credentials) -> bool {
+pub(crate) fn adopts_metadata(
+    source: &EntryMetadata,
+    target: &EntryMetadata,
+    user: &Credentials,
+) -> bool {
     const STICKY_AND_WORLD_WRITABLE: u16 = 0o1002;
     let is_shared = |mode| mode & STICKY_AND_WORLD_WRITABLE == STICKY_AND_WORLD_WRITABLE;
     user.may_change(target) && !is_shared(source.mode) && !is_shared(target.mode)
@@ -60,7 +64,7 @@ pub fn adopts_metadata(source: &EntryMetadata, target: &EntryMetadata, user: &Cr
 
 /// The identity of a local or cluster file.
 #[derive(Clone, Copy)]
-pub struct Inode {
+pub(crate) struct Inode {
     id: FileId,
     has_links: bool,
 }
@@ -80,7 +84,7 @@ impl From<&Attributes> for Inode {
 /// Pairs source and destination inodes one to one, so that the copy has the same hard link
 /// structure as the source. Only tracks inodes with several names.
 #[derive(Default)]
-pub struct HardLinks {
+pub(crate) struct HardLinks {
     /// For each source inode, the destination inode to reuse, or `None` if a new one is needed.
     copies: HashMap<FileId, Option<FileId>>,
     /// Destination inodes that are already paired.
@@ -90,7 +94,12 @@ pub struct HardLinks {
 impl HardLinks {
     /// Changes the [`action`] for a non-directory to `Overwrite` if reusing the existing inode
     /// would break the one-to-one pairing.
-    pub fn adjust(&mut self, action: Action, source: Inode, existing: Option<Inode>) -> Action {
+    pub(crate) fn adjust(
+        &mut self,
+        action: Action,
+        source: Inode,
+        existing: Option<Inode>,
+    ) -> Action {
         // Type changes run last and may be skipped, so do not record a pairing for this name. The
         // source's other hard links determine its destination inode.
         if action == Action::ChangeType {
@@ -108,7 +117,7 @@ impl HardLinks {
 }
 
 /// Returns the reason, if any, why this user cannot copy entries of this type.
-pub fn skip_reason(kind: &NewKind, is_root: bool) -> Option<&'static str> {
+pub(crate) fn skip_reason(kind: &NewKind, is_root: bool) -> Option<&'static str> {
     let is_device = matches!(kind, NewKind::CharDevice { .. } | NewKind::BlockDevice { .. });
     (is_device && !is_root).then_some("a device, which only root can copy")
 }

@@ -125,7 +125,7 @@ struct Upload<'a> {
 }
 
 /// Copies the local `sources` to `path` in the cluster.
-pub fn run(
+pub(crate) fn run(
     store: &Store,
     sources: &[PathBuf],
     path: &TreePath,

@@ -14,7 +14,7 @@ use crate::output::print_either;
 use crate::tree::metadata::EntryMetadata;
 
 #[derive(Default)]
-pub struct Report {
+pub(crate) struct Report {
     /// The number of non-directories copied. `bytes` is their total size.
     pub copied: u64,
     pub bytes: u64,
@@ -37,13 +37,13 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(dry_run: bool) -> Self {
+    pub(crate) fn new(dry_run: bool) -> Self {
         Report { plan: dry_run.then(Vec::new), ..Report::default() }
     }
 
     /// Records a planned change. A dry run counts the file as copied here; a real run does so once
     /// the copy succeeds.
-    pub fn record(&mut self, action: Action, path: &Path, metadata: &EntryMetadata) {
+    pub(crate) fn record(&mut self, action: Action, path: &Path, metadata: &EntryMetadata) {
         let change = match action {
             Action::Keep => {
                 self.unchanged += u64::from(!metadata.is_directory());
@@ -62,13 +62,13 @@ impl Report {
     }
 
     /// Counts a copied non-directory.
-    pub fn record_copied(&mut self, size: u64) {
+    pub(crate) fn record_copied(&mut self, size: u64) {
         self.copied += 1;
         self.bytes += size;
     }
 
     /// Counts an entry removed by `--delete`.
-    pub fn record_removed(&mut self, path: &Path) {
+    pub(crate) fn record_removed(&mut self, path: &Path) {
         self.removed += 1;
         self.plan("removed", path);
     }
@@ -81,7 +81,7 @@ impl Report {
     }
 
     /// Records a failure if `result` is an error.
-    pub fn record_error(&mut self, local: &Path, result: io::Result<()>) {
+    pub(crate) fn record_error(&mut self, local: &Path, result: io::Result<()>) {
         if let Err(error) = result {
             self.failed.push(format!("{}: {}", local.display(), error_text(&error)));
         }
@@ -90,18 +90,18 @@ impl Report {
     /// Records an entry or attribute that this user or destination cannot store. This fails the
     /// command but does not disable `--delete`: the failure recurs on every run, so nothing would
     /// ever be deleted.
-    pub fn record_unsupported(&mut self, local: &Path, reason: &str) {
+    pub(crate) fn record_unsupported(&mut self, local: &Path, reason: &str) {
         self.failed.push(format!("{} ({reason})", local.display()));
         self.unsupported += 1;
     }
 
     /// The number of failures that make it unsafe to delete from the destination.
-    pub fn errors(&self) -> usize {
+    pub(crate) fn errors(&self) -> usize {
         self.failed.len() - self.unsupported
     }
 
     /// Records attributes that could not be set on a copy.
-    pub fn record_unset_attributes(&mut self, local: &Path, unset: &Unset) {
+    pub(crate) fn record_unset_attributes(&mut self, local: &Path, unset: &Unset) {
         if !unset.basic.is_empty() {
             self.record_unsupported(local, &unset.basic.join(", "));
         }
@@ -111,14 +111,14 @@ impl Report {
     }
 
     /// Replaces a temporary path with the final one in all messages.
-    pub fn rename(&mut self, from: &Path, to: &Path) {
+    pub(crate) fn rename(&mut self, from: &Path, to: &Path) {
         let from = from.display().to_string();
         let to = to.display().to_string();
         let lists = [&mut self.skipped, &mut self.torn, &mut self.failed];
         lists.into_iter().flatten().for_each(|line| *line = line.replace(&from, &to));
     }
 
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let Report { copied, bytes, unchanged, updated, removed, .. } = self;
         let plan = self.plan.iter().flatten();
         let plan = plan.map(|(change, path)| format!("{change:<11}{}\n", shown(path)));
@@ -136,7 +136,7 @@ impl Report {
         plan.chain(skipped).chain(torn).chain(failed).collect::<String>() + &last + "\n"
     }
 
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let plan = self.plan.iter().flatten();
         let plan = plan.map(|(change, path)| json!({ "change": change, "path": path }));
         let mut all = json!({
@@ -156,13 +156,13 @@ impl Report {
     }
 
     /// Prints the report, and fails if any entry was not copied.
-    pub fn print(&self, json: bool) -> Result<(), Failure> {
+    pub(crate) fn print(&self, json: bool) -> Result<(), Failure> {
         print_either(json, || self.json(), || self.text())?;
         self.verdict()
     }
 
     /// Returns an error if any entry could not be copied.
-    pub fn verdict(&self) -> Result<(), Failure> {
+    pub(crate) fn verdict(&self) -> Result<(), Failure> {
         if self.failed.is_empty() {
             return Ok(());
         }

@@ -7,14 +7,14 @@ use std::os::unix::fs::FileExt;
 /// The smallest hole on common file systems.
 const BLOCK_BYTES: usize = 4096;
 
-pub fn is_zero(bytes: &[u8]) -> bool {
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     bytes.chunks(BLOCK_BYTES).all(|block| *block == ZEROS[..block.len()])
 }
 
 /// Writes to a range of the file that holds no data yet, skipping blocks of zeros. Returns the end
 /// offset of the last write, or 0. The caller must extend a file that ends with a hole.
-pub fn write_at(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<u64> {
+pub(crate) fn write_at(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<u64> {
     let mut end = 0;
     while !bytes.is_empty() {
         let first = bytes.len().min(BLOCK_BYTES - offset as usize % BLOCK_BYTES);
@@ -32,13 +32,13 @@ pub fn write_at(file: &File, mut bytes: &[u8], mut offset: u64) -> io::Result<u6
 }
 
 /// Streams to an empty file with [`write_at`]. `flush` sets the file's length.
-pub struct Writer<'a> {
+pub(crate) struct Writer<'a> {
     file: &'a File,
     offset: u64,
 }
 
 impl<'a> Writer<'a> {
-    pub fn new(file: &'a File) -> Self {
+    pub(crate) fn new(file: &'a File) -> Self {
         Writer { file, offset: 0 }
     }
 }

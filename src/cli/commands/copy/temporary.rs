@@ -22,7 +22,7 @@ use crate::tree::metadata::EntryMetadata;
 
 /// A new file under a temporary name next to its target. It is locked while it is being written,
 /// and removed on drop unless it was finished.
-pub struct TempFile {
+pub(crate) struct TempFile {
     pub file: File,
     /// `None` if the file system does not support locks.
     _lock: Option<Flock<File>>,
@@ -37,12 +37,12 @@ impl TempFile {
     const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
     /// Returns a random temporary path next to `target`.
-    pub fn name_for(target: &Path) -> io::Result<PathBuf> {
+    pub(crate) fn name_for(target: &Path) -> io::Result<PathBuf> {
         let unique = u64::from_ne_bytes(entropy::draw()?);
         Ok(target.with_file_name(format!("{}{unique:016x}", Self::PREFIX)))
     }
 
-    pub fn create(target: &Path) -> io::Result<Self> {
+    pub(crate) fn create(target: &Path) -> io::Result<Self> {
         let target = pin(target)?;
         loop {
             let path = Self::name_for(&target.path)?;
@@ -60,7 +60,7 @@ impl TempFile {
 
     /// Applies the metadata and renames the file into place. Returns the attributes that could not
     /// be set.
-    pub fn finish(mut self, metadata: &EntryMetadata) -> io::Result<Unset> {
+    pub(crate) fn finish(mut self, metadata: &EntryMetadata) -> io::Result<Unset> {
         let Some(path) = &self.path else { return Ok(Unset::default()) };
         let unset = set_pinned_metadata(path, metadata);
         fs::rename(path, &self.target.path)?;
@@ -69,7 +69,7 @@ impl TempFile {
     }
 
     /// Atomically creates a symlink or special file. Returns the attributes that could not be set.
-    pub fn create_special(target: &Path, metadata: &EntryMetadata) -> io::Result<Unset> {
+    pub(crate) fn create_special(target: &Path, metadata: &EntryMetadata) -> io::Result<Unset> {
         let pinned = pin(target)?;
         let path = Self::name_for(&pinned.path)?;
         let mode = Mode::from_bits_truncate(0o600);
@@ -87,7 +87,7 @@ impl TempFile {
     }
 
     /// Atomically makes `target` a hard link to `first`.
-    pub fn link(first: &Path, target: &Path) -> io::Result<()> {
+    pub(crate) fn link(first: &Path, target: &Path) -> io::Result<()> {
         let first = pin(first)?;
         let target = pin(target)?;
         let path = Self::name_for(&target.path)?;
@@ -104,7 +104,7 @@ impl TempFile {
     }
 
     /// Whether `name` matches the pattern of our temporary names.
-    pub fn is_temporary_name(name: &OsStr) -> bool {
+    pub(crate) fn is_temporary_name(name: &OsStr) -> bool {
         [Self::PREFIX, Replacement::PREFIX].iter().any(|prefix| {
             let unique = name.as_bytes().strip_prefix(prefix.as_bytes());
             unique.is_some_and(|name| name.len() == 16 && name.iter().all(u8::is_ascii_hexdigit))
@@ -112,7 +112,7 @@ impl TempFile {
     }
 
     /// Removes a leftover [`TempFile`] or [`Replacement`], unless it is still in use.
-    pub fn remove_abandoned(path: &Path) {
+    pub(crate) fn remove_abandoned(path: &Path) {
         let Ok(stat) = fs::symlink_metadata(path) else { return };
         let name = path.file_name().unwrap_or_default().as_bytes();
         if stat.is_dir() && !name.starts_with(Replacement::PREFIX.as_bytes()) {
@@ -140,7 +140,7 @@ impl Drop for TempFile {
 
 /// A directory that will replace a non-directory, or vice versa. It is built under a temporary name
 /// next to the old entry, which stays until the replacement is complete.
-pub struct Replacement {
+pub(crate) struct Replacement {
     /// `None` once it has been swapped into place.
     path: Option<PathBuf>,
     target: PathBuf,
@@ -153,7 +153,7 @@ impl Replacement {
 
     /// Chooses and returns the temporary path. A directory is created here; any other file type
     /// must be created by the caller.
-    pub fn create(target: &Path, is_directory: bool) -> io::Result<(Self, PathBuf)> {
+    pub(crate) fn create(target: &Path, is_directory: bool) -> io::Result<(Self, PathBuf)> {
         let unique = u64::from_ne_bytes(entropy::draw()?);
         let path = target.with_file_name(format!("{}{unique:016x}", Self::PREFIX));
         let mut lock = None;
@@ -167,7 +167,7 @@ impl Replacement {
 
     /// Swaps the replacement into place. Returns the new path of the old entry, for the caller to
     /// remove.
-    pub fn finish(mut self) -> io::Result<PathBuf> {
+    pub(crate) fn finish(mut self) -> io::Result<PathBuf> {
         let Some(path) = &self.path else { return Err(io::ErrorKind::NotFound.into()) };
         let from = pin(path)?;
         let to = pin(&self.target)?;

@@ -15,18 +15,18 @@ use super::temporary::TempFile;
 const SECOND: i128 = 1_000_000_000;
 
 /// The precision of each file system probed so far, by device number.
-pub struct Timestamps {
+pub(crate) struct Timestamps {
     by_device: HashMap<u64, Precision>,
     dry_run: bool,
 }
 
 impl Timestamps {
-    pub fn new(dry_run: bool) -> Self {
+    pub(crate) fn new(dry_run: bool) -> Self {
         Timestamps { by_device: HashMap::new(), dry_run }
     }
 
     /// Returns the precision of the file system `device`, which holds the file `local`.
-    pub fn precision(&mut self, device: u64, local: &Path) -> Precision {
+    pub(crate) fn precision(&mut self, device: u64, local: &Path) -> Precision {
         let probe = || {
             let directory = local.parent().unwrap_or(local);
             match File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory) {
@@ -42,7 +42,7 @@ impl Timestamps {
 
 /// The granularity and range of a file system's timestamps, in nanoseconds.
 #[derive(Clone, Copy)]
-pub struct Precision {
+pub(crate) struct Precision {
     step: i128,
     earliest: i128,
     latest: i128,
@@ -73,7 +73,7 @@ impl Precision {
     }
 
     /// Whether setting the time `wanted` results in `stored`.
-    pub fn rounds_to(&self, wanted: Timestamp, stored: Timestamp) -> bool {
+    pub(crate) fn rounds_to(&self, wanted: Timestamp, stored: Timestamp) -> bool {
         let wanted = nanos(wanted).max(self.earliest).min(self.latest);
         wanted - wanted.rem_euclid(self.step) == nanos(stored)
     }

@@ -24,7 +24,7 @@ const LSF_VARIABLES: [&str; 2] = ["LSB_MCPU_HOSTS", "LSB_HOSTS"];
 type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// Returns the hosts given in `options`, or else those of the enclosing scheduler job, if any.
-pub fn hosts(options: &HostOptions) -> Result<Option<Vec<Host>>, Failure> {
+pub(crate) fn hosts(options: &HostOptions) -> Result<Option<Vec<Host>>, Failure> {
     if !options.hosts.is_empty() {
         if let Some(file) =
             options.hosts.iter().find(|word| word.contains('/') && Path::new(word).is_file())

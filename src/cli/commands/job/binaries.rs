@@ -15,23 +15,23 @@ use super::state_dir::BASES;
 
 const NAMES: [&str; 3] = ["dfs", "dfs-node", "dfs-mount"];
 /// The bootstrap script prints this, followed by the CPU architecture, to request the binaries.
-pub const COPY_REQUEST: &str = "dfs-copy ";
+pub(crate) const COPY_REQUEST: &str = "dfs-copy ";
 /// The bootstrap script prints this if the host has no job to stop.
-pub const NO_JOB: &str = "dfs-nothing";
+pub(crate) const NO_JOB: &str = "dfs-nothing";
 
 /// Block size of a tar archive.
 const BLOCK_BYTES: u64 = 512;
 
 /// Whether a connection is for starting or stopping a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     Up,
     Down,
 }
 
 /// The local `dfs`, `dfs-node` and `dfs-mount` binaries.
 #[derive(Clone, Debug)]
-pub struct Binaries {
+pub(crate) struct Binaries {
     directory: PathBuf,
     /// Output of sha256sum(1) for the concatenated binaries.
     checksum: String,
@@ -41,7 +41,7 @@ pub struct Binaries {
 
 impl Binaries {
     /// Finds the binaries in the directory of the current executable.
-    pub fn local() -> Result<Binaries, String> {
+    pub(crate) fn local() -> Result<Binaries, String> {
         let local_path = std::env::current_exe().map_err(|error| error.to_string())?;
         let directory = local_path.parent().unwrap_or(Path::new("/")).to_path_buf();
         let mut sizes = [0; 3];
@@ -64,7 +64,7 @@ impl Binaries {
     }
 
     /// Total size in MB.
-    pub fn megabytes(&self) -> u64 {
+    pub(crate) fn megabytes(&self) -> u64 {
         self.sizes.iter().sum::<u64>() / 1_000_000
     }
 
@@ -74,7 +74,7 @@ impl Binaries {
     ///
     /// In the script, `$t` is a candidate state directory and `$s` is the chosen one. `has DIR`
     /// checks that DIR contains our binaries, and `serve DIR` runs the helper from there.
-    pub fn script(&self, job_id: &str, purpose: Purpose, is_local: bool) -> String {
+    pub(crate) fn script(&self, job_id: &str, purpose: Purpose, is_local: bool) -> String {
         let bases = BASES.join(" ");
         // Check the path and owner after `cd`, to defeat symlink attacks. Running the empty script
         // `try` detects `noexec` file systems.
@@ -137,7 +137,7 @@ impl Binaries {
     }
 
     /// Writes the binaries as a tar archive.
-    pub fn write(&self, to: impl Write) -> io::Result<()> {
+    pub(crate) fn write(&self, to: impl Write) -> io::Result<()> {
         let mut archive = tar::Builder::new(to);
         for (name, &size) in NAMES.iter().zip(&self.sizes) {
             let mut header = tar::Header::new_ustar();

@@ -11,13 +11,13 @@ use crate::failure::Failure;
 use crate::host::identity;
 
 /// The name used in messages for the local helper, which is started without ssh.
-pub const THIS_MACHINE: &str = "this machine";
+pub(crate) const THIS_MACHINE: &str = "this machine";
 /// How many helpers try to reach the cluster. The first may be on the host that is cut off.
 const ASKING_HOSTS_MAX: usize = 2;
 
 /// The job's hosts by name, sorted by the result of connecting to them.
 #[derive(Default)]
-pub struct Connections {
+pub(crate) struct Connections {
     pub connected: Vec<(String, Session)>,
     /// Those that have no trace of the job.
     pub without_job: Vec<String>,
@@ -26,7 +26,7 @@ pub struct Connections {
 
 impl Connections {
     /// `recorded` has the remote hosts as `dfs up` knew them. They are contacted too.
-    pub fn open(job: &JobSpec, recorded: &[Host]) -> Result<Connections, Failure> {
+    pub(crate) fn open(job: &JobSpec, recorded: &[Host]) -> Result<Connections, Failure> {
         let setup = Setup {
             ssh: job.ssh.clone(),
             binaries: Binaries::local().map_err(Failure::new)?,
@@ -84,12 +84,12 @@ impl Connections {
         }
     }
 
-    pub fn is_job_running(&self) -> bool {
+    pub(crate) fn is_job_running(&self) -> bool {
         self.connected.iter().any(|(_, session)| session.greeting.is_running)
     }
 
     /// Goes through a helper, because this machine may lack the secret or a route to the nodes.
-    pub fn ask_cluster(&mut self, request: &Request) -> Result<Reply, String> {
+    pub(crate) fn ask_cluster(&mut self, request: &Request) -> Result<Reply, String> {
         let sessions = self.connected.iter_mut().map(|(_, session)| session);
         let members = sessions.filter(|it| it.greeting.is_running && it.greeting.has_record);
 

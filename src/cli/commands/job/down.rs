@@ -17,7 +17,7 @@ use crate::args::job::{Down, absolute};
 use crate::failure::Failure;
 use crate::host::mounts::is_mounted;
 
-pub fn run(options: &Down) -> Result<(), Failure> {
+pub(crate) fn run(options: &Down) -> Result<(), Failure> {
     let records = state_dir::records();
     let directory = match &options.directory {
         Some(directory) => Some(absolute(directory)?),

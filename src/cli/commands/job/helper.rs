@@ -57,7 +57,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const LOSS_RECORD: &str = "/memfd:dfs-losses (deleted)";
 
 /// Serves requests from stdin until EOF.
-pub fn run(state_dir: &Path) -> Result<(), Failure> {
+pub(crate) fn run(state_dir: &Path) -> Result<(), Failure> {
     // A scheduler sends these signals to every process of a job it cancels. Survive them: the
     // coordinator exits, which triggers the normal teardown. Use a no-op handler, because the node
     // and the mount would inherit `SIG_IGN`.
@@ -135,7 +135,7 @@ fn greeting(state_dir: &StateDir) -> Greeting {
 }
 
 /// Returns an ID that is unique to this boot and mount namespace.
-pub fn machine_id() -> String {
+pub(crate) fn machine_id() -> String {
     identity::namespace_id("mnt")
 }
 

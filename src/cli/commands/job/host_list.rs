@@ -21,7 +21,7 @@ const ERROR_CHARS_MAX: usize = 200;
 const ADAPTERS: [&str; 5] = ["mlx", "mthca", "hfi", "qib", "hca"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Syntax {
+pub(crate) enum Syntax {
     /// ssh destinations and ranges.
     List,
     /// Also allows process counts, adapters and queues, which are ignored.
@@ -29,7 +29,7 @@ pub enum Syntax {
 }
 
 #[derive(Debug, Default)]
-pub struct HostList {
+pub(crate) struct HostList {
     /// In input order, without duplicates.
     pub hosts: Vec<Host>,
     /// Describes the first number that was read as a process count but could be meant as a port.
@@ -37,7 +37,7 @@ pub struct HostList {
 }
 
 /// Parses hosts separated by commas or whitespace, and expands ranges such as `node[01-03,07]`.
-pub fn parse(text: &str, syntax: Syntax) -> Result<HostList, String> {
+pub(crate) fn parse(text: &str, syntax: Syntax) -> Result<HostList, String> {
     let mut parser = Parser { is_file: syntax == Syntax::File, ..Parser::default() };
     for (number, line) in config_file::lines(text) {
         parser.line_number = number;

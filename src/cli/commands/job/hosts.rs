@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// An ssh destination: `[user@]name[:port]`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Host {
+pub(crate) struct Host {
     pub user: Option<String>,
     /// A host name, an IP address, or an alias from the user's ssh configuration.
     pub name: String,
@@ -16,12 +16,12 @@ pub struct Host {
 
 impl Host {
     /// Creates a host with ssh's default user and port.
-    pub fn named(name: &str) -> Host {
+    pub(crate) fn named(name: &str) -> Host {
         Host { user: None, name: name.to_string(), port: None }
     }
 
     /// Returns ssh's destination argument. The port is passed as a separate option.
-    pub fn destination(&self) -> String {
+    pub(crate) fn destination(&self) -> String {
         let user = self.user.as_ref().map_or(String::new(), |user| format!("{user}@"));
         format!("{user}{}", self.name)
     }
@@ -32,7 +32,11 @@ impl Host {
     /// A host with an explicit user or port counts as remote, because it may lead into a container.
     /// A short name and a qualified name, such as `web` and `web.stage.example`, may be different
     /// machines, so they match only if `resolves_to_local` confirms it.
-    pub fn is_local(&self, local_name: &str, resolves_to_local: impl Fn(&str) -> bool) -> bool {
+    pub(crate) fn is_local(
+        &self,
+        local_name: &str,
+        resolves_to_local: impl Fn(&str) -> bool,
+    ) -> bool {
         let short = |name: &str| name.split('.').next().unwrap_or_default().to_string();
         let both_qualified = self.name.contains('.') && local_name.contains('.');
         self.user.is_none()
@@ -71,12 +75,12 @@ fn is_name(text: &str) -> bool {
 
 /// Whether `text` is a valid user name. Accounts from a directory service may include their domain,
 /// as in `ann@corp.example`.
-pub fn is_user(text: &str) -> bool {
+pub(crate) fn is_user(text: &str) -> bool {
     text.splitn(2, '@').all(is_name)
 }
 
 /// Parses `[user@]host[:port]`. An IPv6 address needs brackets if a port follows.
-pub fn parse_host(text: &str) -> Result<Host, String> {
+pub(crate) fn parse_host(text: &str) -> Result<Host, String> {
     let invalid =
         || format!("invalid host '{text}': expected a name such as a, user@b:2222 or node[01-16]");
     let (user, rest) = match text.rsplit_once('@') {

@@ -27,7 +27,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// Has all mounts write their mapped pages back. Returns the names of those that have not within
 /// the default grace period.
-pub fn write_back_everywhere(job: &JobSpec, client: &Client) -> Result<Option<String>, Failure> {
+pub(crate) fn write_back_everywhere(
+    job: &JobSpec,
+    client: &Client,
+) -> Result<Option<String>, Failure> {
     let mut timeout = Timeout::new(REVOKE_AFTER).with_step(REVOKE_AFTER);
     let mut done = Vec::new();
     let mut has_tried = false;
@@ -62,7 +65,7 @@ pub fn write_back_everywhere(job: &JobSpec, client: &Client) -> Result<Option<St
 }
 
 /// Writes back the dirty pages of the mount at `point`. Blocks while that mount is stopped.
-pub fn write_back(point: &Path) -> io::Result<()> {
+pub(crate) fn write_back(point: &Path) -> io::Result<()> {
     let root = File::open(point)?;
     // This finds every page, but on FUSE only an fsync of its file is sure to wait for it.
     nix::unistd::syncfs(&root)?;

@@ -17,7 +17,7 @@ const ANY_PORT: u16 = 9;
 const SSH_CONNECTION: &str = "SSH_CONNECTION";
 
 /// Returns the local address of the incoming ssh connection, unless it is a loopback address.
-pub fn ssh_address() -> Option<IpAddr> {
+pub(crate) fn ssh_address() -> Option<IpAddr> {
     server_address(&std::env::var(SSH_CONNECTION).ok()?)
 }
 
@@ -29,7 +29,10 @@ fn server_address(connection: &str) -> Option<IpAddr> {
 /// Returns the address at which other hosts can reach this one. In order of preference: the address
 /// in `network`, the local address of the ssh connection, the source address of the route to
 /// `peer`, or loopback if there is no other host.
-pub fn listen_address(network: Option<&str>, peer: Option<IpAddr>) -> Result<IpAddr, String> {
+pub(crate) fn listen_address(
+    network: Option<&str>,
+    peer: Option<IpAddr>,
+) -> Result<IpAddr, String> {
     if let Some(network) = network {
         return choose(network, &interfaces()?);
     }
@@ -38,7 +41,7 @@ pub fn listen_address(network: Option<&str>, peer: Option<IpAddr>) -> Result<IpA
 }
 
 /// Whether `name` resolves to an address of this machine.
-pub fn resolves_to_local(name: &str) -> bool {
+pub(crate) fn resolves_to_local(name: &str) -> bool {
     let local_interfaces = interfaces().unwrap_or_default();
     let resolves_to_local = |address: IpAddr| {
         address.is_loopback() || local_interfaces.iter().any(|(_, other)| *other == address)
@@ -107,7 +110,7 @@ fn source_address(peer: IpAddr) -> Result<IpAddr, String> {
 }
 
 /// Fails if one of the nodes cannot be reached from here.
-pub fn check_reachable(nodes: &[Address]) -> Result<(), String> {
+pub(crate) fn check_reachable(nodes: &[Address]) -> Result<(), String> {
     nodes.iter().try_for_each(|node| {
         let Address::Tcp { host, port } = node else { return Ok(()) };
         let connected = (host.as_str(), *port).to_socket_addrs().and_then(|mut found| {

@@ -8,12 +8,12 @@ use crate::names::printable;
 
 /// Maximum number of concurrent connection attempts. By default, sshd starts dropping connections
 /// when ten are unauthenticated, and all connections may pass through one jump host.
-pub const CONNECTIONS_MAX: usize = 10;
+pub(crate) const CONNECTIONS_MAX: usize = 10;
 /// Concurrency limit for hosts that are already connected: effectively none.
-pub const UNLIMITED: usize = dfs_proto::limits::NODES_MAX;
+pub(crate) const UNLIMITED: usize = dfs_proto::limits::NODES_MAX;
 
 /// Calls `work` for each item on up to `threads` threads, and returns the results in input order.
-pub fn parallel<T: Send, R: Send>(
+pub(crate) fn parallel<T: Send, R: Send>(
     items: impl IntoIterator<Item = T>,
     threads: usize,
     work: impl Fn(T) -> R + Sync,
@@ -38,7 +38,7 @@ fn run_workers(threads: usize, worker: &(dyn Fn() + Sync)) {
 }
 
 /// Prints `host: message` to stderr, ignoring write errors.
-pub fn print_status(host: &str, what: &str) {
+pub(crate) fn print_status(host: &str, what: &str) {
     let line = printable(&format!("{host}: {what}"));
     let _ = writeln!(io::stderr(), "{line}");
 }

@@ -13,14 +13,14 @@ use super::hosts::Host;
 use super::ssh::Ssh;
 
 /// The coordinator sends an empty line as a heartbeat after this much idle time.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The helper considers the coordinator dead after this long without input. sshd would take hours
 /// to notice a machine or network failure.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The information needed to stop a job's cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobSpec {
+pub(crate) struct JobSpec {
     /// The mount point on every host. With `--no-mount`, it only names the job.
     pub directory: PathBuf,
     pub hosts: Vec<Host>,
@@ -32,7 +32,7 @@ pub struct JobSpec {
 
 /// A request to the helper. At EOF, the helper undoes all its work unless it has received `Keep`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Request {
+pub(crate) enum Request {
     /// Check the host's prerequisites, lock the state directory, and store the job's record.
     Claim {
         job: JobSpec,
@@ -85,7 +85,7 @@ pub enum Request {
 
 /// A message from the helper.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
+pub(crate) enum Reply {
     /// The first message.
     Hello(Greeting),
     Done,
@@ -105,7 +105,7 @@ pub enum Reply {
 
 /// What has become of a host's mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MountEnd {
+pub(crate) enum MountEnd {
     /// These processes have committed every change that they ever acknowledged.
     Flushed {
         pids: Vec<u32>,
@@ -122,7 +122,7 @@ pub enum MountEnd {
 
 /// Identifies the helper's machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Greeting {
+pub(crate) struct Greeting {
     /// Unique per boot and mount namespace. Detects a host that is listed under two names.
     pub machine: String,
     /// The machine's host name.

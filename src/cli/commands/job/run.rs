@@ -16,7 +16,7 @@ const EXIT_NOT_FOUND: u8 = 127;
 const EXIT_NOT_EXECUTABLE: u8 = 126;
 
 /// Runs the user's command and propagates its exit code, unless that would hide lost changes.
-pub fn run(options: &Run) -> Result<(), Failure> {
+pub(crate) fn run(options: &Run) -> Result<(), Failure> {
     let job = stop::without_local_host(up::start(&options.up, true, options.save.as_deref())?);
     let code = match execute(options, &job.directory) {
         Ok(status) => exit_code(status),

@@ -27,7 +27,7 @@ const NAMED_NODES_MAX: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Makes sure that a job that will be mounted at `point` can be saved into `target`.
-pub fn prepare(target: &Path, point: Option<&Path>) -> Result<(), Failure> {
+pub(crate) fn prepare(target: &Path, point: Option<&Path>) -> Result<(), Failure> {
     let is_in_job = point.is_some_and(|point| real_path(target).starts_with(real_path(point)));
     if is_in_job || leads_into_cluster(target) {
         let reason = "would be on a dfs mount, which is in memory; choose a directory on a disk";
@@ -37,7 +37,7 @@ pub fn prepare(target: &Path, point: Option<&Path>) -> Result<(), Failure> {
 }
 
 /// Saves the job into `target`. After a failure, the cluster must keep running.
-pub fn run(job: &JobSpec, target: &Path) -> Result<(), Failure> {
+pub(crate) fn run(job: &JobSpec, target: &Path) -> Result<(), Failure> {
     let record =
         state_dir::records().into_iter().find(|record| record.job.directory == job.directory);
     let directory = job.directory.display();
@@ -118,7 +118,7 @@ fn await_silent_mounts(client: &Client) -> Result<Option<String>, Failure> {
 
 /// Explains a `--save` that finds no job, typically because it is repeated. It cannot succeed: a
 /// save in `target` may be of an earlier job, and a script would take it for this one's results.
-pub fn no_job(place: &str, target: &Path) -> Failure {
+pub(crate) fn no_job(place: &str, target: &Path) -> Failure {
     let newest = Repository::open(target).ok().and_then(|saves| saves.saves().ok()?.pop());
     let target = target.display();
     let advice = match newest {

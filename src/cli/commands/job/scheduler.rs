@@ -19,16 +19,16 @@ const JOB_VARIABLES: [&str; 6] =
 const TOOL_TIMEOUT: &str = "20s";
 
 /// Returns an environment variable, unless it is empty.
-pub fn variable(name: &str) -> Option<OsString> {
+pub(crate) fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-pub fn is_inside_job() -> bool {
+pub(crate) fn is_inside_job() -> bool {
     JOB_VARIABLES.iter().any(|name| variable(name).is_some())
 }
 
 /// Translates Slurm node names, which need not be host names, to ssh destinations.
-pub fn resolve_slurm_nodes(nodes: Vec<Host>) -> Vec<Host> {
+pub(crate) fn resolve_slurm_nodes(nodes: Vec<Host>) -> Vec<Host> {
     let Some(scontrol) = find_in_path("scontrol") else { return nodes };
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let table = run(&scontrol, &["--oneliner", "show", "node", &names.join(",")]);
@@ -54,7 +54,7 @@ fn slurm_host(table: &str, node: &str, resolves: impl Fn(&str) -> bool) -> Optio
 
 /// Makes PBS kill the session of process `pid` when the job ends. PBS tracks processes by session
 /// ID, so it does not know about daemons or anything started through ssh.
-pub fn attach_to_pbs_job(job_id: &str, pid: u32) -> Result<(), String> {
+pub(crate) fn attach_to_pbs_job(job_id: &str, pid: u32) -> Result<(), String> {
     // PBS is often missing from the `PATH` of a non-interactive login.
     let configured = || {
         let file = text::read_lossy(variable("PBS_CONF_FILE").unwrap_or("/etc/pbs.conf".into()));

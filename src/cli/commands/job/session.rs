@@ -36,7 +36,7 @@ const QUEUED_LINES_MAX: usize = 64;
 
 /// Connection settings shared by all hosts of a job.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub(crate) struct Setup {
     pub ssh: Ssh,
     pub binaries: Binaries,
     /// See [`super::state_dir::job_id`].
@@ -46,7 +46,7 @@ pub struct Setup {
 
 /// A connection to one helper. Closing it before `Request::Keep` makes the helper undo its work.
 #[derive(Debug)]
-pub struct Session {
+pub(crate) struct Session {
     /// `None`: this machine.
     host: Option<Host>,
     purpose: Purpose,
@@ -95,7 +95,7 @@ impl Write for CountingWriter<'_> {
 impl Session {
     /// Starts the helper on `host`. If the host lacks the binaries, calls `on_copy` and copies them
     /// first. Returns `None` if the purpose is `Down` and the host has no such job.
-    pub fn open(
+    pub(crate) fn open(
         host: Option<&Host>,
         setup: &Setup,
         on_copy: impl Fn(),
@@ -123,7 +123,7 @@ impl Session {
     }
 
     /// Sends a request and waits for the reply.
-    pub fn request(&mut self, request: &Request) -> Result<Reply, String> {
+    pub(crate) fn request(&mut self, request: &Request) -> Result<Reply, String> {
         let line = serde_json::to_string(request).map_err(|error| error.to_string())?;
         self.transport.send(Message::Line(line));
         // `Purpose::Down` makes the wait ignore Ctrl-C. Use it for `Keep`, which commits the
@@ -144,7 +144,7 @@ impl Session {
 
     /// Closes the connection. Fails unless the helper confirms its cleanup, which is a no-op after
     /// `Request::Keep`.
-    pub fn close(mut self) -> Result<(), String> {
+    pub(crate) fn close(mut self) -> Result<(), String> {
         self.transport.input = None;
         loop {
             match self.reply(Purpose::Down)? {

@@ -36,7 +36,7 @@ const OPTIONS: &[&str] = &[
 
 /// How to run ssh.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ssh {
+pub(crate) struct Ssh {
     /// The command and its options.
     #[serde(rename = "ssh")]
     pub words: Vec<String>,
@@ -48,7 +48,7 @@ pub struct Ssh {
 impl Ssh {
     /// Records the current directory as ssh's working directory, unless it is inside `mount_point`,
     /// where ssh would keep the mount busy.
-    pub fn new(words: Vec<String>, mount_point: &Path) -> Ssh {
+    pub(crate) fn new(words: Vec<String>, mount_point: &Path) -> Ssh {
         let directory = std::env::current_dir().ok().filter(|path| !path.starts_with(mount_point));
         Ssh { words, working_directory: directory.map(Into::into) }
     }
@@ -57,7 +57,7 @@ impl Ssh {
 /// Returns a command that runs `script` with `sh`: over ssh, or locally if `host` is `None`. The
 /// script passes through an unknown login shell, so it must be one line without single quotes,
 /// backslashes or exclamation marks.
-pub fn command(ssh: &Ssh, host: Option<&Host>, script: &str) -> Command {
+pub(crate) fn command(ssh: &Ssh, host: Option<&Host>, script: &str) -> Command {
     assert!(
         !script.contains(['\'', '\\', '!', '\n']),
         "script contains characters that a login shell could interpret"
@@ -90,7 +90,7 @@ pub fn command(ssh: &Ssh, host: Option<&Host>, script: &str) -> Command {
 }
 
 /// Turns the stderr output of ssh into a one-line error with advice.
-pub fn explain(host: &Host, stderr: &str) -> String {
+pub(crate) fn explain(host: &Host, stderr: &str) -> String {
     let has = |part: &str| stderr.contains(part);
     let name = host.destination();
     let ssh_args = host.port.map_or(String::new(), |port| format!("-p {port} ")) + &name;

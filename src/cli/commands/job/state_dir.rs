@@ -36,12 +36,12 @@ use crate::host::process::{pids, program_name, shares_namespaces, start_time, us
 
 /// Candidate parents of the state directory. The first that allows executing files is used, with
 /// the user's home directory as the fallback.
-pub const BASES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
+pub(crate) const BASES: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// File system types that no other machine writes to.
 const LOCAL_TYPES: [&str; 7] = ["btrfs", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs"];
 /// Process names of a job's node and mount.
-pub const NODE: &str = "dfs-node";
-pub const MOUNT: &str = "dfs-mount";
+pub(crate) const NODE: &str = "dfs-node";
+pub(crate) const MOUNT: &str = "dfs-mount";
 /// The files in the state directory. Cleanup removes only these names, and is never recursive.
 const RECORD: &str = "job";
 const SECRET: &str = "secret";
@@ -55,7 +55,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The description of a job that each host stores, as JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Record {
+pub(crate) struct Record {
     pub job: JobSpec,
     /// This machine's index in `job.hosts`, if it is one of the hosts.
     pub own: Option<usize>,
@@ -77,13 +77,13 @@ pub struct Record {
 
 impl Record {
     /// The job's hosts except the local one, which needs no ssh.
-    pub fn remote_hosts(&self) -> Vec<Host> {
+    pub(crate) fn remote_hosts(&self) -> Vec<Host> {
         let hosts = self.job.hosts.iter().enumerate();
         hosts.filter(|(index, _)| Some(*index) != self.own).map(|(_, host)| host.clone()).collect()
     }
 
     /// Connects to the job's cluster.
-    pub fn connect(&self) -> Result<Client, String> {
+    pub(crate) fn connect(&self) -> Result<Client, String> {
         let secret = Some(SecretFile::open(&self.secret_file)?);
         let options = Options { secret, ..Options::default() };
         Client::connect_as(&self.nodes, options, Opening::Command)
@@ -93,21 +93,21 @@ impl Record {
 
 /// An open state directory, locked with flock(2).
 #[derive(Debug)]
-pub struct StateDir {
+pub(crate) struct StateDir {
     path: PathBuf,
     lock: File,
 }
 
 /// Returns the ID of the job mounted at `directory`. It is the suffix of the state directory's
 /// name.
-pub fn job_id(directory: &Path) -> String {
+pub(crate) fn job_id(directory: &Path) -> String {
     let hash = blake3::hash(directory.as_os_str().as_bytes()).to_hex();
     hash[..16].to_string()
 }
 
 /// Identifies this host until it reboots, even if it is renamed. In a shared home directory, this
 /// ID tells whether a state directory belongs to this host or another.
-pub fn host_id() -> String {
+pub(crate) fn host_id() -> String {
     identity::namespace_id("uts")
 }
 
@@ -119,7 +119,7 @@ fn parse_name(path: &Path) -> Option<(String, String)> {
 }
 
 /// Returns the records of this user's jobs on this machine, including any from before a reboot.
-pub fn records() -> Vec<Record> {
+pub(crate) fn records() -> Vec<Record> {
     let mut bases = Vec::from_iter(BASES.iter().map(PathBuf::from));
     // Containers often have HOME=/tmp, which must not list each job twice.
     let home = std::env::var_os("HOME").map(PathBuf::from).filter(|home| !bases.contains(home));
@@ -156,7 +156,7 @@ fn record_of_earlier_boot(path: &Path) -> Option<Record> {
 }
 
 /// Returns the job ID of each node and mount that this user runs here, with or without a record.
-pub fn running_job_ids() -> impl Iterator<Item = String> {
+pub(crate) fn running_job_ids() -> impl Iterator<Item = String> {
     pids()
         .filter(|&pid| shares_namespaces(pid) == Some(true))
         .filter_map(|pid| state_dir_of(pid, NODE).or_else(|| state_dir_of(pid, MOUNT)))
@@ -164,7 +164,7 @@ pub fn running_job_ids() -> impl Iterator<Item = String> {
 }
 
 /// Returns the PIDs of the `program` processes of the job at `directory`.
-pub fn processes_of(directory: &Path, program: &str) -> Vec<u32> {
+pub(crate) fn processes_of(directory: &Path, program: &str) -> Vec<u32> {
     let wanted = job_id(directory);
     let job_of = |pid| Some(parse_name(&state_dir_of(pid, program)?)?.1);
     pids().filter(|&pid| job_of(pid).as_ref() == Some(&wanted)).collect()
@@ -205,7 +205,7 @@ fn check(path: &Path) -> Result<(), String> {
 impl StateDir {
     /// Creates or opens the directory and takes a shared lock. Retries if the holder of an
     /// exclusive lock removed the directory in the meantime.
-    pub fn open(path: &Path) -> Result<StateDir, String> {
+    pub(crate) fn open(path: &Path) -> Result<StateDir, String> {
         loop {
             let _ = fs::DirBuilder::new().mode(0o700).create(path);
             check(path)?;
@@ -223,7 +223,7 @@ impl StateDir {
     }
 
     /// Upgrades to an exclusive lock, waiting for other processes to release theirs.
-    pub fn lock_exclusive(&self) -> Result<(), String> {
+    pub(crate) fn lock_exclusive(&self) -> Result<(), String> {
         self.lock(File::try_lock, LOCK_TIMEOUT)
     }
 
@@ -245,24 +245,24 @@ impl StateDir {
         }
     }
 
-    pub fn secret(&self) -> PathBuf {
+    pub(crate) fn secret(&self) -> PathBuf {
         self.path.join(SECRET)
     }
 
-    pub fn node_log(&self) -> PathBuf {
+    pub(crate) fn node_log(&self) -> PathBuf {
         self.path.join(NODE_LOG)
     }
 
-    pub fn mount_log(&self) -> PathBuf {
+    pub(crate) fn mount_log(&self) -> PathBuf {
         self.path.join(MOUNT_LOG)
     }
 
-    pub fn record(&self) -> Option<Record> {
+    pub(crate) fn record(&self) -> Option<Record> {
         read_record(&self.path)
     }
 
     /// Writes the record and the secret.
-    pub fn write(&self, record: &Record, secret: &str) -> io::Result<()> {
+    pub(crate) fn write(&self, record: &Record, secret: &str) -> io::Result<()> {
         let write = |path: PathBuf, content: &[u8]| {
             // The sticky bit keeps systemd-tmpfiles(8) from deleting the file when it gets old.
             let open = OpenOptions::new().write(true).create_new(true).mode(0o1600).open(path);
@@ -272,27 +272,27 @@ impl StateDir {
         write(self.path.join(RECORD), &serde_json::to_vec(record)?)
     }
 
-    pub fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+    pub(crate) fn update_record(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
         let mut record = self.record().ok_or(io::ErrorKind::NotFound)?;
         change(&mut record);
         fs::write(self.path.join(RECORD), serde_json::to_vec(&record)?)
     }
 
-    pub fn display(&self) -> impl fmt::Display {
+    pub(crate) fn display(&self) -> impl fmt::Display {
         self.path.display()
     }
 
     /// Whether the job's node or mount is running on this host.
-    pub fn is_in_use(&self) -> bool {
+    pub(crate) fn is_in_use(&self) -> bool {
         !self.all_processes().is_empty()
     }
 
     /// Returns the PIDs of the job's node and mount.
-    pub fn all_processes(&self) -> Vec<u32> {
+    pub(crate) fn all_processes(&self) -> Vec<u32> {
         [self.processes(NODE), self.processes(MOUNT)].concat()
     }
 
-    pub fn mount_processes(&self) -> Vec<u32> {
+    pub(crate) fn mount_processes(&self) -> Vec<u32> {
         self.processes(MOUNT)
     }
 
@@ -347,26 +347,26 @@ impl StateDir {
     }
 
     /// Asks the mount to flush and exit. Returns whether it exited in time.
-    pub fn stop_mount(&self, timeout: Duration) -> bool {
+    pub(crate) fn stop_mount(&self, timeout: Duration) -> bool {
         self.signal_and_wait(MOUNT, Signal::SIGTERM, timeout)
     }
 
     /// Kills the remaining processes. Uses SIGKILL, because on SIGTERM a node would first drain its
     /// data, which is no longer needed.
-    pub fn kill(&self, timeout: Duration) -> bool {
+    pub(crate) fn kill(&self, timeout: Duration) -> bool {
         self.signal_and_wait(MOUNT, Signal::SIGKILL, timeout)
             & self.signal_and_wait(NODE, Signal::SIGKILL, timeout)
     }
 
     /// Removes all of the job's files except the binaries.
-    pub fn clear(&self) {
+    pub(crate) fn clear(&self) {
         for name in [RECORD, SECRET, NODE_LOG, MOUNT_LOG] {
             let _ = fs::remove_file(self.path.join(name));
         }
     }
 
     /// Removes this directory, and any that the job left before a reboot under another host name.
-    pub fn remove(&self) -> Result<(), String> {
+    pub(crate) fn remove(&self) -> Result<(), String> {
         self.remove_own()?;
         let is_stale =
             |path: &Path| self.is_same_job(path) && record_of_earlier_boot(path).is_some();
@@ -412,7 +412,7 @@ impl StateDir {
     }
 
     /// Tries to take the exclusive lock without waiting. Returns whether it succeeded.
-    pub fn try_lock_exclusive(&self) -> bool {
+    pub(crate) fn try_lock_exclusive(&self) -> bool {
         self.lock(File::try_lock, Duration::ZERO).is_ok()
     }
 }

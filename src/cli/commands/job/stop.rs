@@ -20,7 +20,7 @@ use crate::interrupt;
 use crate::output::warn;
 
 /// How a job has ended.
-pub struct Stopped {
+pub(crate) struct Stopped {
     /// The error names the hosts whose changes may be lost.
     pub verdict: Result<(), Failure>,
     /// The error names the hosts where the job may still be running.
@@ -30,7 +30,7 @@ pub struct Stopped {
 }
 
 /// Removes this machine, which needs no ssh, from the hosts of a job that it has started.
-pub fn without_local_host(job: JobSpec) -> JobSpec {
+pub(crate) fn without_local_host(job: JobSpec) -> JobSpec {
     let record = state_dir::records().into_iter().find(|record| record.job == job);
     JobSpec { hosts: record.as_ref().map_or(job.hosts, Record::remote_hosts), ..job }
 }
@@ -39,7 +39,7 @@ pub fn without_local_host(job: JobSpec) -> JobSpec {
 ///
 /// `recorded` has the remote hosts as `dfs up` knew them. They are contacted too, so that an
 /// incomplete `--hosts` leaves nothing running.
-pub fn stop(job: &JobSpec, recorded: &[Host]) -> Result<Stopped, Failure> {
+pub(crate) fn stop(job: &JobSpec, recorded: &[Host]) -> Result<Stopped, Failure> {
     // Finish the teardown even after Ctrl-C or another signal. It takes only seconds, and stopping
     // halfway could leave processes running on other hosts.
     interrupt::defer_exit().map_err(|error| Failure::local("cannot handle signals", &error))?;
@@ -151,7 +151,7 @@ fn judge(reports: &[HostReport], at_risk: Result<&[MountAtRisk], &str>) -> Resul
 }
 
 /// Returns advice on how to finish the cleanup on these hosts.
-pub fn cleanup_hint(names: &[impl AsRef<str>], ssh: &[String], directory: &Path) -> String {
+pub(crate) fn cleanup_hint(names: &[impl AsRef<str>], ssh: &[String], directory: &Path) -> String {
     let names = Vec::from_iter(names.iter().map(AsRef::as_ref));
     let remote_hosts: Vec<&str> =
         names.iter().copied().filter(|name| *name != THIS_MACHINE).collect();

@@ -35,7 +35,7 @@ use crate::output::print;
 
 const INTERRUPTED: &str = "interrupted; cleaning up";
 
-pub fn run(options: &Up) -> Result<(), Failure> {
+pub(crate) fn run(options: &Up) -> Result<(), Failure> {
     let job = start(options, false, None)?;
     let display_path = job.directory.display();
     let mut hosts = count(job.hosts.len() as u64, "host has", "hosts share");
@@ -76,7 +76,7 @@ struct Startup<'a> {
 
 /// Starts a cluster on all hosts. With `runs_here`, this machine uses the cluster too, even if it
 /// is not one of the hosts. `save_target` is checked before anything starts.
-pub fn start(
+pub(crate) fn start(
     options: &Up,
     runs_here: bool,
     save_target: Option<&Path>,

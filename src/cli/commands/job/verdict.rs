@@ -10,7 +10,7 @@ use dfs_proto::wire::mount_risks::MountAtRisk;
 use super::protocol::MountEnd;
 
 /// What has become of one host's mount.
-pub struct HostReport {
+pub(crate) struct HostReport {
     /// The host's name in the job.
     pub name: String,
     /// The name that it gives itself, if it has answered.
@@ -29,13 +29,13 @@ impl HostReport {
     }
 
     /// Whether only the cluster can tell if this host has lost changes.
-    pub fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_in_doubt(&self) -> bool {
         matches!(self.end, MountEnd::Died | MountEnd::Missing | MountEnd::Unknown)
     }
 }
 
 /// The hosts whose changes may be lost. `at_risk` is `None` if the cluster has not answered.
-pub fn hosts_with_losses(
+pub(crate) fn hosts_with_losses(
     hosts: &[HostReport],
     at_risk: Option<&[MountAtRisk]>,
 ) -> BTreeSet<String> {

@@ -11,25 +11,25 @@ use crate::host::mounts::directory_of;
 
 /// Anybody who can read a directory can measure it with this attribute. Mounts then flush their
 /// changes below it.
-pub const USAGE: &str = "user.dfs.usage";
+pub(crate) const USAGE: &str = "user.dfs.usage";
 
-pub fn read(path: &Path, attribute: &str) -> io::Result<Option<String>> {
+pub(crate) fn read(path: &Path, attribute: &str) -> io::Result<Option<String>> {
     Ok(xattr::get_deref(path, attribute)?.map(|value| String::from_utf8_lossy(&value).into()))
 }
 
 /// The first `N` fields of a value. A field that is no number is `None`.
-pub fn numbers<const N: usize>(value: &str) -> [Option<u64>; N] {
+pub(crate) fn numbers<const N: usize>(value: &str) -> [Option<u64>; N] {
     let mut fields = value.split(' ');
     [(); N].map(|()| fields.next()?.parse().ok())
 }
 
 /// Like [`numbers`], for an attribute that an older mount may lack.
-pub fn read_numbers<const N: usize>(path: &Path, attribute: &str) -> [Option<u64>; N] {
+pub(crate) fn read_numbers<const N: usize>(path: &Path, attribute: &str) -> [Option<u64>; N] {
     numbers(&read(path, attribute).ok().flatten().unwrap_or_default())
 }
 
 /// Whether a directory holds snapshots. On an older mount, this has to go by its name.
-pub fn is_snapdir(path: &Path) -> bool {
+pub(crate) fn is_snapdir(path: &Path) -> bool {
     match read_numbers(path, INODE) {
         [_, Some(flag)] => flag == 1,
         _ => path.canonicalize().is_ok_and(|real| real.ends_with(".snap")),
@@ -37,12 +37,12 @@ pub fn is_snapdir(path: &Path) -> bool {
 }
 
 /// Gives this thread's next `mkdir` or `rmdir` of `path` the meaning of `attribute`.
-pub fn announce(attribute: &str, path: &Path) -> io::Result<()> {
+pub(crate) fn announce(attribute: &str, path: &Path) -> io::Result<()> {
     let name = path.file_name().ok_or(io::Error::from_raw_os_error(libc::EEXIST))?;
     xattr::set_deref(directory_of(path), attribute, name.as_bytes())
 }
 
-pub fn explain(what: impl fmt::Display, error: &io::Error) -> Failure {
+pub(crate) fn explain(what: impl fmt::Display, error: &io::Error) -> Failure {
     let cause = match error.raw_os_error().unwrap_or_default() {
         libc::EOPNOTSUPP => "this needs a key, or a newer release of the mount and the nodes",
         libc::ENXIO => {

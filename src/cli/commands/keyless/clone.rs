@@ -18,7 +18,7 @@ use crate::host::mounts::directory_of;
 /// A change to the directory can remove its `.snap` before that holds the first snapshot.
 const ATTEMPTS_MAX: usize = 10;
 
-pub fn fork(source: &Path, target: &Path) -> Result<(), Failure> {
+pub(crate) fn fork(source: &Path, target: &Path) -> Result<(), Failure> {
     // Linux locks the target's directory during the fork, and delays signals. Measuring the source
     // first does the waiting for other mounts, and finds other users' files, without that lock.
     let forked = match read(source, TOTALS) {
@@ -43,7 +43,7 @@ pub fn fork(source: &Path, target: &Path) -> Result<(), Failure> {
     copy::run(source, target, reason)
 }
 
-pub fn snapshot(directory: &Path, name: &OsStr) -> Result<(), Failure> {
+pub(crate) fn snapshot(directory: &Path, name: &OsStr) -> Result<(), Failure> {
     Name::new(name.as_bytes()).map_err(|status| Failure::status(name.display(), status))?;
     let snapdir = directory.join(".snap");
     let target = snapdir.join(name);

@@ -40,7 +40,7 @@ const STAGING_PREFIX: &str = ".dfs-fork-";
 const PIECE_BYTES: u64 = 256 << 20;
 
 /// Copies the directory `source`. `reason` says why it cannot be forked at once.
-pub fn run(source: &Path, target: &Path, reason: &str) -> Result<(), Failure> {
+pub(crate) fn run(source: &Path, target: &Path, reason: &str) -> Result<(), Failure> {
     // Each entry gets its final mode last, and must be writable until then.
     let users_mask = umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let result = stage_and_rename(source, target, reason);

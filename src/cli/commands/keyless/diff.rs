@@ -33,7 +33,7 @@ struct Comparison<'a> {
     unvisited: Vec<PathBuf>,
 }
 
-pub fn run(old: &Path, new: &Path) -> Result<Vec<Change>, Failure> {
+pub(crate) fn run(old: &Path, new: &Path) -> Result<Vec<Change>, Failure> {
     let roots = [old, new];
     for root in roots {
         root.metadata().map_err(|error| Failure::local(root.display(), &error))?;

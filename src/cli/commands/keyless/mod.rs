@@ -5,9 +5,9 @@
 
 mod attributes;
 mod clone;
-pub mod copy;
+pub(crate) mod copy;
 mod diff;
-pub mod remove;
+pub(crate) mod remove;
 mod reports;
 mod usage;
 
@@ -28,7 +28,7 @@ use crate::args::ClusterCommand;
 use crate::failure::Failure;
 use crate::host::mounts::{MountedPath, directory_of, is_bare};
 
-pub fn supports(command: &ClusterCommand) -> bool {
+pub(crate) fn supports(command: &ClusterCommand) -> bool {
     use ClusterCommand::*;
     matches!(
         command,
@@ -50,7 +50,7 @@ fn is_in_dfs(path: &Path) -> bool {
 
 /// The command's paths or their directories, or else the working directory, if all are in dfs. For
 /// containers without /proc, which have no mount table.
-pub fn places_in_dfs<'a>(operands: &'a Operands) -> Option<Vec<&'a Path>> {
+pub(crate) fn places_in_dfs<'a>(operands: &'a Operands) -> Option<Vec<&'a Path>> {
     if operands.list.iter().any(|it| is_bare(it.path())) {
         return None;
     }
@@ -66,13 +66,17 @@ pub fn places_in_dfs<'a>(operands: &'a Operands) -> Option<Vec<&'a Path>> {
 }
 
 /// The nodes of the cluster that holds `path`. Empty if the mount does not say.
-pub fn members(path: &Path) -> Vec<Address> {
+pub(crate) fn members(path: &Path) -> Vec<Address> {
     let list = attributes::read(path, NODES).ok().flatten();
     list.and_then(|list| parse_addresses(&list).ok()).unwrap_or_default()
 }
 
 /// Runs a command that [`supports`] accepts. `mount` is `None` if there is no mount table.
-pub fn run(mount: Option<&MountEntry>, operands: &Operands, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(
+    mount: Option<&MountEntry>,
+    operands: &Operands,
+    json: bool,
+) -> Result<(), Failure> {
     slips::refuse_protected(operands)?;
     let locate = |it: &Operand| mount.map_or(Ok(it.path().into()), |at| locate(at, operands, it));
     let paths = operands.list.iter().map(locate).collect::<Result<Vec<_>, _>>()?;

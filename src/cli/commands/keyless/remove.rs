@@ -24,7 +24,7 @@ use crate::store::TreePath;
 /// Each level takes a descriptor and a stack frame.
 pub(super) const DEPTH_MAX: usize = 2048;
 
-pub fn run(written: &Path, recursive: bool, force: bool) -> Result<(), Failure> {
+pub(crate) fn run(written: &Path, recursive: bool, force: bool) -> Result<(), Failure> {
     let removed = remove(written, recursive);
     // Another program may have removed the path at the same time.
     let examine = || written.components().as_path().symlink_metadata();

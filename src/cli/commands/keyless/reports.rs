@@ -24,7 +24,7 @@ use crate::interrupt;
 use crate::names::printable;
 use crate::output::{note, print_either};
 
-pub fn quota(path: &Path, shown: &Path, json: bool) -> Result<(), Failure> {
+pub(crate) fn quota(path: &Path, shown: &Path, json: bool) -> Result<(), Failure> {
     let failed = |error| explain(format!("cannot show the quota of {}", shown.display()), &error);
     let device = path.join("").metadata().map_err(failed)?.dev();
     let fetch = || read(path, QUOTA).map(|value| parse_quota(&value?)).map_err(failed);
@@ -52,7 +52,7 @@ fn parse_quota(value: &str) -> Option<Quota> {
 }
 
 /// Lists the snapshots of one directory. The leader's list would reveal other users' paths.
-pub fn snapshots(directory: &Path, json: bool) -> Result<(), Failure> {
+pub(crate) fn snapshots(directory: &Path, json: bool) -> Result<(), Failure> {
     let shown = directory.display();
     let failed = |error| Failure::local(format!("cannot list the snapshots of {shown}"), &error);
     fs::read_dir(directory).map_err(failed)?;
@@ -101,7 +101,7 @@ fn parse_usage(usage: &str) -> Totals {
 }
 
 /// Shows what df(1) does: for a volume, its quota.
-pub fn df(point: &Path, json: bool) -> Result<(), Failure> {
+pub(crate) fn df(point: &Path, json: bool) -> Result<(), Failure> {
     let found = statvfs(point).map_err(|errno| Failure::local(point.display(), &errno.into()))?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
     let space = Space {
@@ -119,7 +119,7 @@ fn name_source(point: &Path) {
     note(format!("this is from the mount at {}; details need --nodes and a key", point.display()));
 }
 
-pub fn status(point: &Path, watch: bool, json: bool) -> Result<(), Failure> {
+pub(crate) fn status(point: &Path, watch: bool, json: bool) -> Result<(), Failure> {
     let what = format!("cannot reach the cluster through {}", point.display());
     let show = || {
         let value =

@@ -15,7 +15,7 @@ use crate::host::accounts::Accounts;
 use crate::output::print_either;
 
 #[derive(Default)]
-pub struct Report {
+pub(crate) struct Report {
     depth: u32,
     by_owner: bool,
     accounts: Accounts,
@@ -24,19 +24,19 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(depth: u32, by_owner: bool) -> Self {
+    pub(crate) fn new(depth: u32, by_owner: bool) -> Self {
         Report { depth, by_owner, ..Report::default() }
     }
 
     /// Adds the rows for one operand, which the user wrote as `shown`.
-    pub fn add(&mut self, path: &Path, shown: &Path) {
+    pub(crate) fn add(&mut self, path: &Path, shown: &Path) {
         match path.symlink_metadata() {
             Ok(found) => self.add_rows(path, &found, shown, self.depth),
             Err(error) => self.fail(shown, &error),
         }
     }
 
-    pub fn print(self, json: bool, allocated: bool) -> Result<(), Failure> {
+    pub(crate) fn print(self, json: bool, allocated: bool) -> Result<(), Failure> {
         if !self.rows.is_empty() {
             let text = || du::text(&self.rows, allocated, self.by_owner);
             print_either(json, || du::json(&self.rows), text)?;

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::failure::Failure;
 
-pub enum AttemptError {
+pub(crate) enum AttemptError {
     /// An error of the repository's disk, which may be full.
     Disk(io::Error),
     /// A chunk could not be pinned or read. Only a walk that reads the data itself can tell which

@@ -12,7 +12,7 @@ use crate::output::progress::Progress;
 
 /// The size of a saved subtree, and any damage found in it.
 #[derive(Default)]
-pub struct Summary {
+pub(crate) struct Summary {
     pub files: u64,
     /// Total file size.
     pub bytes: u64,
@@ -25,7 +25,7 @@ pub struct Summary {
 }
 
 /// How thoroughly to check data objects.
-pub enum Depth<'a> {
+pub(crate) enum Depth<'a> {
     /// Only check that they exist.
     Existence,
     /// Also read them and verify their hashes, which is slow.
@@ -33,12 +33,16 @@ pub enum Depth<'a> {
 }
 
 /// Reads a list object, which holds part of a directory's entries.
-pub fn read_list(packs: &mut Packs, list: ObjectName) -> Result<Vec<Entry>, String> {
+pub(crate) fn read_list(packs: &mut Packs, list: ObjectName) -> Result<Vec<Entry>, String> {
     packs.read(list).and_then(|bytes| format::parse_entries(&bytes))
 }
 
 /// Looks up a path relative to the directory `top`.
-pub fn find(packs: &mut Packs, top: &Entry, names: &[Name]) -> Result<Option<Entry>, String> {
+pub(crate) fn find(
+    packs: &mut Packs,
+    top: &Entry,
+    names: &[Name],
+) -> Result<Option<Entry>, String> {
     let mut current = top.clone();
     for name in names {
         let mut next = None;
@@ -57,14 +61,14 @@ pub fn find(packs: &mut Packs, top: &Entry, names: &[Name]) -> Result<Option<Ent
 }
 
 /// Returns the entry names of a saved directory, skipping unreadable lists.
-pub fn names_in(packs: &mut Packs, directory: &Entry) -> BTreeSet<Vec<u8>> {
+pub(crate) fn names_in(packs: &mut Packs, directory: &Entry) -> BTreeSet<Vec<u8>> {
     let lists = directory.names.iter().filter_map(|&list| read_list(packs, list).ok());
     lists.flatten().filter_map(|entry| entry.name().ok()).collect()
 }
 
 /// The saved snapshots of a subtree.
 #[derive(Default)]
-pub struct Snapshots {
+pub(crate) struct Snapshots {
     pub entries: Vec<Entry>,
     /// See [`Manifest::emptied`].
     pub emptied: Vec<Entry>,
@@ -72,7 +76,7 @@ pub struct Snapshots {
 }
 
 /// Reads the snapshots of the subtree at `top`, and makes their paths relative to it.
-pub fn snapshots(packs: &mut Packs, save: &Manifest, top: &[Name]) -> Snapshots {
+pub(crate) fn snapshots(packs: &mut Packs, save: &Manifest, top: &[Name]) -> Snapshots {
     let mut found = Snapshots::default();
     for (lists, selected) in
         [(&save.snapshots, &mut found.entries), (&save.emptied, &mut found.emptied)]
@@ -94,7 +98,7 @@ pub fn snapshots(packs: &mut Packs, save: &Manifest, top: &[Name]) -> Snapshots 
 }
 
 /// Checks `root`, its descendants and their snapshots. `display_path` is its path, for messages.
-pub fn check(
+pub(crate) fn check(
     packs: &mut Packs,
     root: &Entry,
     snapshots: &Snapshots,
@@ -214,20 +218,20 @@ impl Checker<'_> {
 }
 
 /// Returns the path of a snapshot's directory, in the tree at `top`.
-pub fn snapshot_directory(top: &str, snapshot: &Entry) -> String {
+pub(crate) fn snapshot_directory(top: &str, snapshot: &Entry) -> String {
     let names = snapshot.snapshot_of().unwrap_or_default();
     names.iter().fold(top.into(), |path, name| {
         child_path(&path, &Entry::default().with_name(name.as_bytes()))
     })
 }
 
-pub fn snapshot_path(directory: &str, snapshot: &Entry) -> String {
+pub(crate) fn snapshot_path(directory: &str, snapshot: &Entry) -> String {
     format!("{}/.snap/{}", directory.trim_end_matches('/'), snapshot.display())
 }
 
 /// Returns the path of `entry` in `directory`. Names that are not UTF-8 are escaped, so that they
 /// stay distinct.
-pub fn child_path(directory: &str, entry: &Entry) -> String {
+pub(crate) fn child_path(directory: &str, entry: &Entry) -> String {
     let name = String::from_utf8(entry.name().unwrap_or_default());
     let name = name.unwrap_or_else(|invalid| invalid.as_bytes().escape_ascii().to_string());
     format!("{}/{name}", directory.trim_end_matches('/'))

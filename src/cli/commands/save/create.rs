@@ -31,7 +31,7 @@ use crate::output::progress::{self, Progress};
 use crate::store::{Store, TreePath};
 use crate::tree::read;
 
-pub struct Options<'a> {
+pub(crate) struct Options<'a> {
     pub target: &'a Path,
     /// Number of saves to retain.
     pub keep: Option<usize>,
@@ -50,7 +50,7 @@ pub struct Options<'a> {
 }
 
 /// Saves the directory at `path`.
-pub fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, Failure> {
+pub(crate) fn run(store: &Store, path: &TreePath, options: &Options) -> Result<Saved, Failure> {
     let top = store.find_source(path)?;
     if top.kind != FileKind::Directory {
         let reason = "not a directory; use `dfs get` for a single file";

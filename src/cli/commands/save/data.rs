@@ -18,7 +18,7 @@ use crate::pipelined::{CtrlC, in_bursts, pipelined};
 use crate::tree::builder::{NewEntry, TreeBuilder, Written};
 
 /// Writes the data of a batch of new files.
-pub struct DataWriter<'a> {
+pub(crate) struct DataWriter<'a> {
     pub client: &'a Client,
     /// Objects are marked as used while the cluster has them as chunks.
     pub packs: &'a mut Packs,
@@ -27,7 +27,7 @@ pub struct DataWriter<'a> {
 
 impl DataWriter<'_> {
     /// `files` has the index in `new` and the saved entry of each file.
-    pub fn write(
+    pub(crate) fn write(
         &mut self,
         builder: &mut TreeBuilder,
         new: &[NewEntry],

@@ -19,14 +19,14 @@ const SCRUB_BYTES_MIN: u64 = 64 << 20;
 
 /// How much of a save an inspection reads.
 #[derive(PartialEq)]
-pub enum Depth {
+pub(crate) enum Depth {
     /// Only checks that its packs and top-level lists exist.
     Packs,
     Scrub,
 }
 
 /// Finds the newest save, and checks it for damage.
-pub fn inspect(directory: &Path, depth: Depth) -> Result<Newest, Failure> {
+pub(crate) fn inspect(directory: &Path, depth: Depth) -> Result<Newest, Failure> {
     let mut newest = Newest::default();
     let Some((name, save)) = find_newest(directory)? else {
         newest.notes.is_damaged = check_no_save_is_missing(directory).is_err();
@@ -50,7 +50,7 @@ pub fn inspect(directory: &Path, depth: Depth) -> Result<Newest, Failure> {
 }
 
 /// What to say of a later save, if a restore has passed over the save `name`.
-pub fn warn_of_unrestored(name: &str) -> String {
+pub(crate) fn warn_of_unrestored(name: &str) -> String {
     format!(
         "may lack files of save {name}, which was never restored; get them with `dfs restore \
          --save`, then delete or rename that save"
@@ -71,7 +71,7 @@ fn identity_of(directory: &Path) -> io::Result<String> {
 }
 
 /// Records in the marker, if there is one, which directory has the saves.
-pub fn mark_as_used(directory: &Path) {
+pub(crate) fn mark_as_used(directory: &Path) {
     if let Some(marker) = marker_of(directory)
         && marker.symlink_metadata().is_ok_and(|file| file.is_file())
         && let Ok(identity) = identity_of(directory)
@@ -85,7 +85,7 @@ pub fn mark_as_used(directory: &Path) {
 
 /// Creates the directory on a first start, but not if it may be unreachable: a marker beside it
 /// shows that it has existed, and an empty parent may be the mount point of an unmounted disk.
-pub fn find_or_create(directory: &Path) -> io::Result<()> {
+pub(crate) fn find_or_create(directory: &Path) -> io::Result<()> {
     let (Some(parent), Some(marker)) = (directory.parent(), marker_of(directory)) else {
         return fs::read_dir(directory).map(drop);
     };
@@ -109,7 +109,7 @@ fn is_placeholder(entry: &DirEntry) -> bool {
 
 /// The name and manifest of the newest save of the whole tree. Fails rather than pass over a save
 /// that it cannot read.
-pub fn newest_save(directory: &Path) -> Result<Option<(String, Manifest)>, Failure> {
+pub(crate) fn newest_save(directory: &Path) -> Result<Option<(String, Manifest)>, Failure> {
     let Some((name, save)) = find_newest(directory)? else { return Ok(None) };
     let save = save.map_err(|failure| advise(failure, directory, &name))?;
     Ok(Some((name, save)))
@@ -135,7 +135,7 @@ fn find_newest(directory: &Path) -> Result<Option<Found>, Failure> {
 
 /// For a directory without a save to restore: fails if it has had one. Its disk may be absent, or
 /// the next save would prune the data that is left.
-pub fn check_no_save_is_missing(directory: &Path) -> Result<(), Failure> {
+pub(crate) fn check_no_save_is_missing(directory: &Path) -> Result<(), Failure> {
     if Repository::is_unused(directory)? {
         let Some(marker) = marker_of(directory) else { return Ok(()) };
         let recorded = fs::read_to_string(&marker).unwrap_or_default();
@@ -163,7 +163,7 @@ pub fn check_no_save_is_missing(directory: &Path) -> Result<(), Failure> {
     )))
 }
 
-pub fn advise(failure: Failure, directory: &Path, name: &str) -> Failure {
+pub(crate) fn advise(failure: Failure, directory: &Path, name: &str) -> Failure {
     let directory = directory.display();
     Failure::new(format!(
         "{failure}. To do without this save, move {directory}/{SAVES}/{name} elsewhere, and the \
@@ -172,7 +172,7 @@ pub fn advise(failure: Failure, directory: &Path, name: &str) -> Failure {
 }
 
 /// Names a save, with its age by this machine's clock.
-pub fn describe_save(name: &str) -> String {
+pub(crate) fn describe_save(name: &str) -> String {
     let Ok(time) = jiff::Timestamp::strptime("%Y-%m-%dT%H%M%SZ%z", format!("{name}+0000")) else {
         return format!("save {name}");
     };

@@ -74,7 +74,7 @@ struct Pass {
 }
 
 /// What is left to do or report after an extraction.
-pub struct Extracted {
+pub(crate) struct Extracted {
     /// The staged directory that corresponds to the restored path.
     pub top: InodeId,
     /// A message for each damaged entry.
@@ -88,7 +88,7 @@ pub struct Extracted {
 
 /// Where to extract to.
 #[derive(Clone, Copy)]
-pub struct Target {
+pub(crate) struct Target {
     pub staging: InodeId,
     /// The destination or its nearest existing ancestor.
     pub nearest: InodeId,
@@ -96,7 +96,7 @@ pub struct Target {
     pub replicas: Replicas,
 }
 
-pub struct Extractor<'a> {
+pub(crate) struct Extractor<'a> {
     client: &'a Client,
     target: Target,
     /// The replica count of each extracted directory for which the save specifies one.
@@ -139,7 +139,7 @@ impl Place {
 }
 
 impl<'a> Extractor<'a> {
-    pub fn new(
+    pub(crate) fn new(
         client: &'a Client,
         packs: Packs,
         forks: Forks,
@@ -171,7 +171,7 @@ impl<'a> Extractor<'a> {
     }
 
     /// Builds the images, including those of the `snapshots`. This must come first.
-    pub fn build_images(&mut self, snapshots: Vec<Entry>) -> Result<(), Failure> {
+    pub(crate) fn build_images(&mut self, snapshots: Vec<Entry>) -> Result<(), Failure> {
         if !self.plan.batches.is_empty() {
             let store = self.create_image_store().map_err(cannot_share)?;
             for batch in mem::take(&mut self.plan.batches) {
@@ -247,14 +247,21 @@ impl<'a> Extractor<'a> {
     }
 
     /// Stages the contents of the saved directory at `path`.
-    pub fn extract_contents(mut self, path: &str, entry: Entry) -> Result<Extracted, Failure> {
+    pub(crate) fn extract_contents(
+        mut self,
+        path: &str,
+        entry: Entry,
+    ) -> Result<Extracted, Failure> {
         let (ino, new) = (self.target.staging, self.whole(entry));
         self.pass.updates.push(Update { ino, path: path.into(), old: None, new });
         self.finish()
     }
 
     /// Stages entries with the given paths, each inside the one before.
-    pub fn extract_nested(mut self, entries: Vec<(String, Entry)>) -> Result<Extracted, Failure> {
+    pub(crate) fn extract_nested(
+        mut self,
+        entries: Vec<(String, Entry)>,
+    ) -> Result<Extracted, Failure> {
         for (path, entry) in entries {
             let place = Place::of(self.result.top, path, &entry)?;
             let is_directory = entry.kind == Kind::Directory;
@@ -494,7 +501,7 @@ impl<'a> Extractor<'a> {
     }
 }
 
-pub fn set_replicas(
+pub(crate) fn set_replicas(
     client: &Client,
     directory: InodeId,
     display_path: &str,
@@ -506,7 +513,7 @@ pub fn set_replicas(
 }
 
 /// Applies a saved entry's metadata to an existing inode.
-pub fn set_metadata(client: &Client, ino: InodeId, entry: &Entry) -> Result<(), Failure> {
+pub(crate) fn set_metadata(client: &Client, ino: InodeId, entry: &Entry) -> Result<(), Failure> {
     let display_path = entry.display();
     let metadata = entry_metadata(entry).map_err(|reason| malformed(&display_path, &reason))?;
     TreeBuilder::new(client).set_metadata([(ino, &display_path[..], &metadata, 0)].into_iter())

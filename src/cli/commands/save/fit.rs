@@ -17,10 +17,10 @@ use super::repository::Repository;
 use crate::output::format::size_text;
 
 /// The memory that an inode typically takes.
-pub const INODE_BYTES: u64 = 384;
+pub(crate) const INODE_BYTES: u64 = 384;
 
 /// The space for a save's uncompressed data, if entries without a replica count get `replicas`.
-pub fn data_bytes(summary: &Summary, replicas: Replicas, map: &ClusterMap) -> u64 {
+pub(crate) fn data_bytes(summary: &Summary, replicas: Replicas, map: &ClusterMap) -> u64 {
     let parts = summary.stored_by_replicas.iter();
     parts.map(|(count, bytes)| count.unwrap_or(replicas).charge(*bytes, map)).sum()
 }
@@ -28,7 +28,7 @@ pub fn data_bytes(summary: &Summary, replicas: Replicas, map: &ClusterMap) -> u6
 /// Warns if a save may not fit into its own cluster, which had this `space` and this `saving` from
 /// compression. A restore cannot rebuild every kind of shared metadata, and a flawed save can have
 /// data that the cluster never held at the same time. `bound` limits what a restore creates.
-pub fn warning(
+pub(crate) fn warning(
     repository: &Repository,
     save: &Manifest,
     bound: ListTotals,
@@ -80,7 +80,7 @@ pub fn warning(
 }
 
 /// The map once absent members are back. The leader does not report those that are gone for good.
-pub fn expected_map(mut map: ClusterMap, reported: &[MemberReport]) -> ClusterMap {
+pub(crate) fn expected_map(mut map: ClusterMap, reported: &[MemberReport]) -> ClusterMap {
     for member in &mut map.members {
         if reported.iter().any(|report| report.member.id == member.id) {
             member.state = MemberState::Live;

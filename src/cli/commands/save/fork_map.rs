@@ -22,7 +22,7 @@ const LINES_PER_OBJECT: u64 = 512;
 
 /// A hash of a path, relative to the root of the save.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PathId(u64);
+pub(crate) struct PathId(u64);
 
 impl PathId {
     fn join(self, name: &[u8]) -> Self {
@@ -33,7 +33,7 @@ impl PathId {
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Role {
+pub(crate) enum Role {
     /// A file with its own inode, or a directory that shares none of its entries.
     Live,
     /// A directory that shares all its entries.
@@ -44,14 +44,14 @@ pub enum Role {
 
 /// What the map says about a directory.
 #[derive(Clone, Copy, Default)]
-pub struct Position {
+pub(crate) struct Position {
     path: PathId,
     /// `None` if the save has no map, or the directory was moved or removed as the save began.
     pub role: Option<Role>,
 }
 
 #[derive(Default)]
-pub struct ForkMap {
+pub(crate) struct ForkMap {
     roles: HashMap<PathId, Role>,
     /// The directory that is being restored.
     pub top: Position,
@@ -59,7 +59,11 @@ pub struct ForkMap {
 
 impl ForkMap {
     /// Reads a map, for restoring the subtree at `top`.
-    pub fn read(packs: &mut Packs, objects: &[ObjectName], top: &[Name]) -> Result<Self, String> {
+    pub(crate) fn read(
+        packs: &mut Packs,
+        objects: &[ObjectName],
+        top: &[Name],
+    ) -> Result<Self, String> {
         let mut map = ForkMap::default();
         for &object in objects {
             for line in serde_json::Deserializer::from_slice(&packs.read(object)?).into_iter() {
@@ -79,21 +83,21 @@ impl ForkMap {
         Ok(map)
     }
 
-    pub fn child(&self, parent: Position, name: &[u8]) -> Position {
+    pub(crate) fn child(&self, parent: Position, name: &[u8]) -> Position {
         let path = parent.path.join(name);
         let inherited = parent.role.filter(|role| *role != Role::Live).and(Some(Role::Fork));
         Position { path, role: self.roles.get(&path).copied().or(inherited) }
     }
 
     /// Whether an extended fork had its own inode for this entry.
-    pub fn is_own(&self, fork: Position, name: &[u8]) -> bool {
+    pub(crate) fn is_own(&self, fork: Position, name: &[u8]) -> bool {
         self.roles.contains_key(&fork.path.join(name))
     }
 }
 
 /// A map that is being saved, in the order of the tree.
 #[derive(Default)]
-pub struct Survey {
+pub(crate) struct Survey {
     lines: Vec<(PathId, Role)>,
 }
 
@@ -106,7 +110,7 @@ struct Unlisted {
 
 impl Survey {
     /// Maps the tree at `top`.
-    pub fn take(client: &Client, top: InodeId) -> Result<Self, Status> {
+    pub(crate) fn take(client: &Client, top: InodeId) -> Result<Self, Status> {
         let mut lines = Vec::new();
         let mut pending = vec![Unlisted { path: PathId::default(), ino: top, after: Cookie(0) }];
         // A directory that is moved meanwhile can turn up again.
@@ -143,7 +147,7 @@ impl Survey {
     }
 
     /// The contents of the objects that [`ForkMap::read`] takes.
-    pub fn objects(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn objects(&self) -> impl Iterator<Item = String> {
         let json = |line| serde_json::to_string(line).expect("a line serializes to JSON") + "\n";
         let parts = self.lines.split_inclusive(|(path, _)| path.0 % LINES_PER_OBJECT == 1);
         parts.map(move |lines| lines.iter().map(json).collect())

@@ -19,11 +19,11 @@ const PARTITIONS: u8 = 16;
 const EXTENT_BYTES: u64 = 64;
 
 /// A truncated BLAKE3 hash.
-pub type Digest = [u8; 16];
+pub(crate) type Digest = [u8; 16];
 
 /// Stands for a directory entry with everything below it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Item {
+pub(crate) struct Item {
     /// The latest ctime in it, in nanoseconds.
     pub time: i64,
     /// See [`Forks::digest`].
@@ -70,7 +70,7 @@ struct Visit {
 }
 
 #[derive(Default)]
-pub struct Forks {
+pub(crate) struct Forks {
     listings: HashMap<Digest, Listing>,
     contents: HashMap<Digest, Contents>,
     /// Why a list object could not be read. It counts as empty.
@@ -83,7 +83,7 @@ pub struct Forks {
 
 impl Forks {
     /// Reads the tree at `top` and its snapshots.
-    pub fn find(packs: &mut Packs, top: &Entry, snapshots: &[Entry]) -> Self {
+    pub(crate) fn find(packs: &mut Packs, top: &Entry, snapshots: &[Entry]) -> Self {
         let mut forks = Forks::default();
         let mut paths = HashMap::new();
         for top in snapshots.iter().chain([top]) {
@@ -101,38 +101,38 @@ impl Forks {
     }
 
     /// Identifies an entry with everything below it, except for hard links.
-    pub fn digest(&self, entry: &Entry) -> Digest {
+    pub(crate) fn digest(&self, entry: &Entry) -> Digest {
         let mut bare = entry.clone();
         (bare.seen, bare.link, bare.names) = (None, None, Vec::new());
         join(self.listing(entry).digest, bare.to_json_line().as_bytes())
     }
 
     /// Identifies what a directory has in common with an untouched fork of it.
-    pub fn image_digest(&self, directory: &Entry) -> Digest {
+    pub(crate) fn image_digest(&self, directory: &Entry) -> Digest {
         let Entry { mode, uid, gid, mtime, attributes, replicas, quota, .. } = directory;
         let metadata = serde_json::to_vec(&(mode, uid, gid, mtime, attributes, replicas, quota));
         join(self.listing(directory).digest, &metadata.expect("an entry serializes to JSON"))
     }
 
     /// A directory's entries, oldest first.
-    pub fn items(&self, directory: &Entry) -> Rc<[Item]> {
+    pub(crate) fn items(&self, directory: &Entry) -> Rc<[Item]> {
         let contents = self.contents.get(&self.listing(directory).digest);
         contents.map(|contents| contents.items.clone()).unwrap_or_default()
     }
 
     /// Whether the entry or anything below it has hard links.
-    pub fn has_links(&self, entry: &Entry) -> bool {
+    pub(crate) fn has_links(&self, entry: &Entry) -> bool {
         entry.link.is_some() || self.listing(entry).has_links
     }
 
     /// The number of levels of subdirectories.
-    pub fn height(&self, directory: &Entry) -> u32 {
+    pub(crate) fn height(&self, directory: &Entry) -> u32 {
         self.listing(directory).height
     }
 
     /// The mean [`payload`] of the entries that occur in several different directories, which are
     /// those that a restore may duplicate.
-    pub fn repeated_payload(&self) -> u64 {
+    pub(crate) fn repeated_payload(&self) -> u64 {
         let mut seen = HashSet::new();
         let (mut count, mut bytes) = (0, 0);
         for Contents { items, payload } in self.contents.values() {
@@ -257,15 +257,15 @@ fn hash(bytes: &[u8]) -> Digest {
 }
 
 /// Enough of a digest for estimates and heuristics.
-pub fn short(digest: &Digest) -> u64 {
+pub(crate) fn short(digest: &Digest) -> u64 {
     u128::from_le_bytes(*digest) as u64
 }
 
-pub fn join(digest: Digest, bytes: &[u8]) -> Digest {
+pub(crate) fn join(digest: Digest, bytes: &[u8]) -> Digest {
     hash(&[&digest, bytes].concat())
 }
 
 /// Identifies a directory's list objects.
-pub fn key(directory: &Entry) -> Digest {
+pub(crate) fn key(directory: &Entry) -> Digest {
     directory.names.iter().fold(Digest::default(), |key, list| join(key, &list.0.0))
 }

@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 use crate::output::format::time_text;
 
 /// The format version that this release writes, and the newest that it reads.
-pub const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 1;
 /// The format description that `dfs save` copies into every backup directory.
-pub const README: &str = include_str!("README.txt");
+pub(crate) const README: &str = include_str!("README.txt");
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -128,9 +128,9 @@ pub struct Extent {
 /// A byte string, as the values of two alternative JSON fields such as `name` and `name64`. Exactly
 /// one is set: the first holds the bytes if they are valid UTF-8, and otherwise the second holds
 /// them in base64.
-pub type Encoded = (Option<String>, Option<String>);
+pub(crate) type Encoded = (Option<String>, Option<String>);
 
-pub fn encode(bytes: &[u8]) -> Encoded {
+pub(crate) fn encode(bytes: &[u8]) -> Encoded {
     match std::str::from_utf8(bytes) {
         Ok(text) => (Some(text.to_string()), None),
         Err(_) => (None, Some(STANDARD.encode(bytes))),
@@ -385,7 +385,7 @@ impl Entry {
 }
 
 /// Parses a list object.
-pub fn parse_entries(list: &[u8]) -> Result<Vec<Entry>, String> {
+pub(crate) fn parse_entries(list: &[u8]) -> Result<Vec<Entry>, String> {
     let lines = list.split(|&byte| byte == b'\n').filter(|line| !line.is_empty());
     lines.map(|line| serde_json::from_slice(line).map_err(|error| error.to_string())).collect()
 }
@@ -394,13 +394,13 @@ pub fn parse_entries(list: &[u8]) -> Result<Vec<Entry>, String> {
 /// list objects (`names`).
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct References {
+pub(crate) struct References {
     pub data: Vec<Extent>,
     pub names: Vec<ObjectName>,
 }
 
 /// Parses only the object references of a list object.
-pub fn parse_references(list: &[u8]) -> Result<Vec<References>, String> {
+pub(crate) fn parse_references(list: &[u8]) -> Result<Vec<References>, String> {
     let lines = list.split(|&byte| byte == b'\n').filter(|line| !line.is_empty());
     lines.map(|line| serde_json::from_slice(line).map_err(|error| error.to_string())).collect()
 }

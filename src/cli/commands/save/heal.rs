@@ -28,7 +28,7 @@ use crate::tree::write;
 const SCRATCH_SLOTS: u64 = 256;
 
 /// Uploads the lost chunks that any save in `directory` has.
-pub fn run(store: &Store, directory: &Path) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, directory: &Path) -> Result<(), Failure> {
     let report = store.report().map_err(|error| Failure::status("status", error.status))?;
     if report.repair.known && report.repair.lost_chunks == 0 {
         return Ok(());

@@ -28,7 +28,7 @@ const SAVES_MAX: usize = 64;
 
 /// The most recent save of one path to one repository.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct LastSave {
+pub(crate) struct LastSave {
     /// The saved path in the cluster.
     pub path: String,
     /// The repository, as `host:directory`.
@@ -47,20 +47,20 @@ pub struct LastSave {
 }
 
 impl LastSave {
-    pub fn age(&self, now: Timestamp) -> Duration {
+    pub(crate) fn age(&self, now: Timestamp) -> Duration {
         Duration::from_secs(now.seconds.saturating_sub(self.seconds).max(0) as u64)
     }
 
     /// Whether the last save is more than two intervals old. This allows one interval until the
     /// next save starts, and one interval for that save to run.
-    pub fn is_late(&self, now: Timestamp) -> bool {
+    pub(crate) fn is_late(&self, now: Timestamp) -> bool {
         self.every.is_some_and(|every| self.age(now).as_secs() > every.saturating_mul(2))
     }
 }
 
 /// Records a save of `path`. `every` sets the expected interval: `None` keeps the previous value,
 /// and zero clears it.
-pub fn record(
+pub(crate) fn record(
     store: &Store,
     path: &str,
     target: &str,
@@ -86,7 +86,11 @@ pub fn record(
 }
 
 /// Records that a restore from the repository `target` has put all its files in place.
-pub fn record_restore(store: &Store, target: String, ancestry: Ancestry) -> Result<(), Status> {
+pub(crate) fn record_restore(
+    store: &Store,
+    target: String,
+    ancestry: Ancestry,
+) -> Result<(), Status> {
     let seconds = store.cluster_time()?.seconds;
     add(
         store,
@@ -113,12 +117,12 @@ fn add(store: &Store, mut new: LastSave) -> Result<(), Status> {
 }
 
 /// Returns the saves, newest first.
-pub fn read(store: &Store) -> Result<Vec<LastSave>, Status> {
+pub(crate) fn read(store: &Store) -> Result<Vec<LastSave>, Status> {
     Ok(read_all(store)?.into_iter().filter(|record| !record.is_restore).collect())
 }
 
 /// Gathers the cluster's status and what it has restored.
-pub fn cluster(store: &Store) -> Result<Cluster, Failure> {
+pub(crate) fn cluster(store: &Store) -> Result<Cluster, Failure> {
     let report = store.report().map_err(|error| Failure::status("status", error.status))?;
     let failed = |status| Failure::status("cannot read the history of saves", status);
     let history = read_all(store).map_err(failed)?;
@@ -160,7 +164,7 @@ fn read_all(store: &Store) -> Result<Vec<LastSave>, Status> {
 }
 
 /// Returns a health problem for each overdue save.
-pub fn problems(history: &[LastSave], now: Timestamp) -> impl Iterator<Item = Problem> {
+pub(crate) fn problems(history: &[LastSave], now: Timestamp) -> impl Iterator<Item = Problem> {
     let late = history.iter().filter(move |save| save.is_late(now));
     late.map(move |save| {
         let LastSave { path, target, .. } = save;
@@ -173,7 +177,7 @@ pub fn problems(history: &[LastSave], now: Timestamp) -> impl Iterator<Item = Pr
 }
 
 /// Formats the repository's location as `host:directory`.
-pub fn location(target: &Path) -> String {
+pub(crate) fn location(target: &Path) -> String {
     let path = std::path::absolute(target).unwrap_or_else(|_| target.to_path_buf());
     format!("{}:{}", identity::host_name(), path.display())
 }

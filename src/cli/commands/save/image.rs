@@ -7,16 +7,16 @@ use super::forks::{Digest, Item};
 use super::format::Entry;
 
 /// An index into [`super::plan::Plan::images`].
-pub type ImageId = usize;
+pub(crate) type ImageId = usize;
 
 /// A saved directory with some or all of its entries.
 #[derive(Clone)]
-pub struct Version {
+pub(crate) struct Version {
     pub entry: Rc<Entry>,
     pub items: Rc<[Item]>,
 }
 
-pub struct Image {
+pub(crate) struct Image {
     pub version: Version,
     /// One of the paths at which it occurs, for messages.
     pub path: String,
@@ -28,12 +28,12 @@ pub struct Image {
 
 /// Which directories may be created as forks.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Forking {
+pub(crate) enum Forking {
     All,
     /// The top directory exists already.
     BelowTop,
 }
 
-pub fn digests(items: &[Item]) -> HashSet<Digest> {
+pub(crate) fn digests(items: &[Item]) -> HashSet<Digest> {
     items.iter().map(|item| item.digest).collect()
 }

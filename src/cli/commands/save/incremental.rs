@@ -21,11 +21,11 @@ use super::packs::{PackWriter, Packs};
 /// fingerprint, so raising it makes the next save rescan all directories.
 const ENTRY_VERSION: u64 = 2;
 /// Smaller directories are not worth splitting into lists that their versions can share.
-pub const LARGE_DIRECTORY_ENTRIES: usize = 128;
+pub(crate) const LARGE_DIRECTORY_ENTRIES: usize = 128;
 
 /// Identifies an entry across saves.
 #[derive(Clone, Copy, Debug)]
-pub enum EntryKey {
+pub(crate) enum EntryKey {
     /// The save reads the live tree.
     Live(Cookie),
     /// The save reads a snapshot. Cookies and inode numbers differ between snapshots, but the
@@ -40,7 +40,7 @@ impl EntryKey {
     /// For a directory in a snapshot, an unchanged origin number means that all descendants are
     /// unchanged too. The fingerprint also includes `had_links`: forking turns hard links into
     /// separate files, but can leave the origin number unchanged.
-    pub fn fingerprint(self, attributes: &Attributes) -> Option<Fingerprint> {
+    pub(crate) fn fingerprint(self, attributes: &Attributes) -> Option<Fingerprint> {
         let mut versions = [attributes.version, attributes.data_version];
         match self {
             EntryKey::Live(Cookie(cookie)) => {
@@ -56,7 +56,7 @@ impl EntryKey {
     }
 
     /// Returns the ID shared by all hard links to the file, if there are several.
-    pub fn link(self, attributes: &Attributes) -> Option<u64> {
+    pub(crate) fn link(self, attributes: &Attributes) -> Option<u64> {
         match self {
             _ if attributes.kind == FileKind::Directory => None,
             EntryKey::Live(_) => (attributes.links > 1).then_some(attributes.ino.0),
@@ -69,7 +69,7 @@ impl EntryKey {
     ///
     /// Each version of a directory stores its changed lists, and the names of all. To keep both
     /// small, the average list grows from 32 entries to 512 between positions 2^14 and 2^17.
-    pub fn ends_list(self, name: &[u8], position: usize) -> bool {
+    pub(crate) fn ends_list(self, name: &[u8], position: usize) -> bool {
         if position < LARGE_DIRECTORY_ENTRIES {
             return false;
         }
@@ -86,7 +86,7 @@ impl EntryKey {
 }
 
 /// A cursor over one directory's entries in the previous save.
-pub struct PreviousEntries {
+pub(crate) struct PreviousEntries {
     lists: VecDeque<ObjectName>,
     entries: VecDeque<Entry>,
     /// Lists whose entries will not be looked up.
@@ -94,12 +94,17 @@ pub struct PreviousEntries {
 }
 
 impl PreviousEntries {
-    pub fn new(lists: Vec<ObjectName>) -> Self {
+    pub(crate) fn new(lists: Vec<ObjectName>) -> Self {
         PreviousEntries { lists: lists.into(), entries: VecDeque::new(), skipped: HashSet::new() }
     }
 
     /// Advances to the matching entry, if there is one. Must be called in listing order.
-    pub fn find(&mut self, writer: &mut PackWriter, key: EntryKey, name: &[u8]) -> Option<Entry> {
+    pub(crate) fn find(
+        &mut self,
+        writer: &mut PackWriter,
+        key: EntryKey,
+        name: &[u8],
+    ) -> Option<Entry> {
         loop {
             while let Some(entry) = self.entries.pop_front() {
                 match order(&entry, key, name) {
@@ -122,7 +127,7 @@ impl PreviousEntries {
 
 /// Finds files of an earlier save by path. Unlike fingerprints, paths remain valid across `dfs
 /// recover`, and between saves of the live tree and of a snapshot.
-pub struct EarlierVersions {
+pub(crate) struct EarlierVersions {
     top: Vec<ObjectName>,
     /// For each directory on the last path: its list objects, and which of them has each name.
     indexes: Vec<(Vec<ObjectName>, NameIndex)>,
@@ -131,11 +136,11 @@ pub struct EarlierVersions {
 type NameIndex = HashMap<Vec<u8>, ObjectName>;
 
 impl EarlierVersions {
-    pub fn new(top: &Entry) -> Self {
+    pub(crate) fn new(top: &Entry) -> Self {
         EarlierVersions { top: top.names.clone(), indexes: Vec::new() }
     }
 
-    pub fn find(
+    pub(crate) fn find(
         &mut self,
         writer: &mut PackWriter,
         directory: &[Vec<u8>],
@@ -177,14 +182,14 @@ fn order(entry: &Entry, key: EntryKey, name: &[u8]) -> Ordering {
 
 /// Whether each slot of a saved file is one whole chunk. Any other layout may since have been
 /// compacted into new chunks, which does not change the fingerprint.
-pub fn is_compact(entry: &Entry, packs: &Packs) -> bool {
+pub(crate) fn is_compact(entry: &Entry, packs: &Packs) -> bool {
     entry.data.iter().all(|it| !it.inline && packs.length(it.object) == Some(it.length))
         && entry.data.is_sorted_by(|a, b| a.at / SLOT_BYTES < b.at / SLOT_BYTES)
 }
 
 /// The size of some list objects.
 #[derive(Clone, Copy, Default)]
-pub struct ListTotals {
+pub(crate) struct ListTotals {
     pub entries: u64,
     /// Their length, and that of the inline data that they refer to.
     pub bytes: u64,
@@ -193,7 +198,7 @@ pub struct ListTotals {
 }
 
 impl ListTotals {
-    pub fn add_entry(&mut self, data: &[Extent]) {
+    pub(crate) fn add_entry(&mut self, data: &[Extent]) {
         self.entries += 1;
         self.bytes += data.iter().filter(|it| it.inline).map(|it| it.length).sum::<u64>();
     }
@@ -201,7 +206,7 @@ impl ListTotals {
 
 /// The distinct list objects of the new save. Forks and snapshots share most of theirs.
 #[derive(Default)]
-pub struct UsedLists {
+pub(crate) struct UsedLists {
     totals: HashMap<ObjectName, ListTotals>,
     /// The lists of each distinct directory.
     directories: HashSet<Box<[ObjectName]>>,
@@ -213,25 +218,25 @@ pub struct UsedLists {
 
 impl UsedLists {
     /// Adds a list. The save must have taken care of every object that is reachable from it.
-    pub fn insert(&mut self, list: ObjectName, totals: ListTotals) {
+    pub(crate) fn insert(&mut self, list: ObjectName, totals: ListTotals) {
         self.totals.insert(list, totals);
     }
 
     /// Counts a directory that consists of these lists.
-    pub fn add_directory(&mut self, lists: &[ObjectName]) {
+    pub(crate) fn add_directory(&mut self, lists: &[ObjectName]) {
         if !lists.is_empty() {
             self.has_repeats |= !self.directories.insert(lists.into());
         }
     }
 
-    pub fn add_top(&mut self, top: &Entry) {
+    pub(crate) fn add_top(&mut self, top: &Entry) {
         self.tops += 1;
         self.add_directory(&top.names);
     }
 
     /// An upper bound on what a restore creates, with one entry for each inode. Directories that
     /// have a list in common need not share its inodes, so it counts for each of them.
-    pub fn restore_bound(&self) -> ListTotals {
+    pub(crate) fn restore_bound(&self) -> ListTotals {
         // What occurs at several paths can be restored both live and frozen.
         let lists = self.directories.iter().flat_map(|lists| lists.iter());
         let mut seen = HashSet::new();
@@ -252,7 +257,7 @@ impl UsedLists {
 
     /// Marks every object reachable from `lists` as used by the new save. Returns false if any is
     /// missing. `on_list` is called before each list and can abort the traversal.
-    pub fn mark_all(
+    pub(crate) fn mark_all(
         &mut self,
         writer: &mut PackWriter,
         lists: &[ObjectName],

@@ -14,11 +14,11 @@ use super::incremental::{EntryKey, is_compact};
 use super::packs::Packs;
 
 /// An entry as the cluster lists it.
-pub type Listed = (DirectoryEntry, EntryKey);
+pub(crate) type Listed = (DirectoryEntry, EntryKey);
 
 /// Identifies consecutive entries of a snapshot.
 #[derive(Default)]
-pub struct Signature {
+pub(crate) struct Signature {
     first: Option<Fingerprint>,
     bytes: Vec<u8>,
     /// Whether an entry cannot be recognized by its fingerprint.
@@ -26,7 +26,7 @@ pub struct Signature {
 }
 
 impl Signature {
-    pub fn add_saved(&mut self, name: &[u8], entry: &Entry, packs: &Packs) {
+    pub(crate) fn add_saved(&mut self, name: &[u8], entry: &Entry, packs: &Packs) {
         self.add(name, entry.seen.filter(|_| is_compact(entry, packs)), entry.link, entry.ctime.0);
     }
 
@@ -56,7 +56,7 @@ impl Signature {
 
 /// A list object, with what it adds to its directory.
 #[derive(Clone, Copy)]
-pub struct StoredList {
+pub(crate) struct StoredList {
     pub object: ObjectName,
     pub entries: usize,
     pub files: u64,
@@ -65,9 +65,9 @@ pub struct StoredList {
 
 /// The latest list that starts with each fingerprint, and the hash of its signature.
 #[derive(Default)]
-pub struct KnownLists(HashMap<Fingerprint, (StoredList, ChunkHash)>);
+pub(crate) struct KnownLists(HashMap<Fingerprint, (StoredList, ChunkHash)>);
 
-pub enum Match {
+pub(crate) enum Match {
     None,
     /// The next page will tell.
     NeedsMore,
@@ -75,14 +75,14 @@ pub enum Match {
 }
 
 impl KnownLists {
-    pub fn insert(&mut self, list: StoredList, signature: &Signature) {
+    pub(crate) fn insert(&mut self, list: StoredList, signature: &Signature) {
         if let Some((first, hash)) = signature.first.zip(signature.hash()) {
             self.0.insert(first, (list, hash));
         }
     }
 
     /// Looks for a list that has exactly the first few of `entries`.
-    pub fn find(&self, entries: &[Listed]) -> Match {
+    pub(crate) fn find(&self, entries: &[Listed]) -> Match {
         let first = entries.first().and_then(|(entry, key)| key.fingerprint(&entry.attributes));
         let Some(&(list, hash)) = first.and_then(|it| self.0.get(&it)) else { return Match::None };
         let Some(entries) = entries.get(..list.entries) else { return Match::NeedsMore };

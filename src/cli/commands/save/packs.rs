@@ -21,13 +21,13 @@ const BUFFER_BYTES: usize = 1 << 20;
 const REPACK_RATIO: u64 = 4;
 /// Packs below this size are merged if a save uses more than [`SMALL_PACKS_MAX`] of them.
 const SMALL_PACK_BYTES: u64 = 8 << 20;
-pub const SMALL_PACKS_MAX: usize = 64;
+pub(crate) const SMALL_PACKS_MAX: usize = 64;
 /// Maximum number of names to try for a pack, if they lead into another user's directories.
 const RENAMES_MAX: usize = 64;
 /// Maximum number of packs open for reading.
 const OPEN_MAX: usize = 64;
 /// The extension of an empty file that marks a pack in which a scrub has found damage.
-pub const DAMAGED: &str = "damaged";
+pub(crate) const DAMAGED: &str = "damaged";
 
 /// The location of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ struct Location {
 
 /// An index of the objects in the loaded packs.
 #[derive(Default)]
-pub struct Packs {
+pub(crate) struct Packs {
     directory: PathBuf,
     /// The name of each pack; `None` for the pack being written.
     names: Vec<Option<ObjectName>>,
@@ -57,13 +57,13 @@ pub struct Packs {
     damaged: BTreeSet<u32>,
 }
 
-pub fn path_in(directory: &Path, name: ObjectName, extension: &str) -> PathBuf {
+pub(crate) fn path_in(directory: &Path, name: ObjectName, extension: &str) -> PathBuf {
     let name = String::from(name);
     directory.join(&name[..2]).join(format!("{name}.{extension}"))
 }
 
 /// Whether `path` is a directory whose name consists of this many hexadecimal digits.
-pub fn is_hex_directory(path: &Path, digits: usize) -> bool {
+pub(crate) fn is_hex_directory(path: &Path, digits: usize) -> bool {
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     name.len() == digits && name.iter().all(u8::is_ascii_hexdigit) && path.is_dir()
 }
@@ -75,7 +75,7 @@ fn is_foreign(directory: &Path) -> bool {
 
 /// Lists all packs, indexes and marks, and nothing else. Each index sorts before its pack, which is
 /// the safe removal order, because a pack without an index is ignored.
-pub fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
+pub(crate) fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
     let mut files = Vec::new();
     for subdirectory in fs::read_dir(directory)? {
         let subdirectory = subdirectory?.path();
@@ -102,12 +102,12 @@ pub fn files(directory: &Path) -> io::Result<Vec<(PathBuf, ObjectName)>> {
 
 impl Packs {
     /// Creates an empty index.
-    pub fn new(directory: PathBuf) -> Self {
+    pub(crate) fn new(directory: PathBuf) -> Self {
         Packs { directory, ..Packs::default() }
     }
 
     /// Loads all pack indexes. Skips damaged packs and objects, so that they will be written again.
-    pub fn load_all(&mut self) -> io::Result<()> {
+    pub(crate) fn load_all(&mut self) -> io::Result<()> {
         for (path, name) in files(&self.directory)? {
             if path.extension().is_some_and(|extension| extension == "list")
                 && let Err(why) = self.load(name)
@@ -120,7 +120,7 @@ impl Packs {
 
     /// Loads the index of one pack. Fails if the index is missing or corrupt, or the pack is
     /// truncated.
-    pub fn load(&mut self, name: ObjectName) -> Result<(), String> {
+    pub(crate) fn load(&mut self, name: ObjectName) -> Result<(), String> {
         let describe =
             |path: &Path, error: io::Error| format!("{}: {}", path.display(), error_text(&error));
         let path = path_in(&self.directory, name, "list");
@@ -166,12 +166,12 @@ impl Packs {
     }
 
     /// Returns the length of an object, if it exists.
-    pub fn length(&self, object: ObjectName) -> Option<u64> {
+    pub(crate) fn length(&self, object: ObjectName) -> Option<u64> {
         self.objects.get(&object).map(|location| u64::from(location.length))
     }
 
     /// All objects, in the order in which they are stored.
-    pub fn objects_in_order(&self) -> Vec<ObjectName> {
+    pub(crate) fn objects_in_order(&self) -> Vec<ObjectName> {
         let mut objects: Vec<_> = self.objects.keys().copied().collect();
         objects
             .sort_by_cached_key(|object| (self.objects[object].pack, self.objects[object].offset));
@@ -179,16 +179,16 @@ impl Packs {
     }
 
     /// Marks an object as used or not. Returns whether it was, or `None` if it does not exist.
-    pub fn set_used(&mut self, object: ObjectName, is_used: bool) -> Option<bool> {
+    pub(crate) fn set_used(&mut self, object: ObjectName, is_used: bool) -> Option<bool> {
         Some(std::mem::replace(&mut self.objects.get_mut(&object)?.is_used, is_used))
     }
 
-    pub fn clear_used(&mut self) {
+    pub(crate) fn clear_used(&mut self) {
         self.objects.values_mut().for_each(|location| location.is_used = false);
     }
 
     /// Reads an object and verifies its hash.
-    pub fn read(&mut self, object: ObjectName) -> Result<Vec<u8>, String> {
+    pub(crate) fn read(&mut self, object: ObjectName) -> Result<Vec<u8>, String> {
         let missing = || format!("object {} is missing", object.0);
         let first = *self.objects.get(&object).ok_or_else(missing)?;
         self.read_at(object, first).or_else(|why| {
@@ -222,7 +222,7 @@ impl Packs {
 }
 
 /// Appends objects to new packs, and tracks which objects the save uses.
-pub struct PackWriter {
+pub(crate) struct PackWriter {
     pub packs: Packs,
     pub disk: Disk,
     /// The directory for incomplete files.
@@ -242,19 +242,19 @@ struct OpenPack {
 }
 
 impl PackWriter {
-    pub fn new(mut packs: Packs, disk: Disk, work: PathBuf) -> Self {
+    pub(crate) fn new(mut packs: Packs, disk: Disk, work: PathBuf) -> Self {
         packs.unfinished = work.join("pack");
         PackWriter { packs, disk, work, open: None, bytes_written: 0 }
     }
 
     /// Marks the object as used by this save. Returns false if it does not exist.
-    pub fn mark_used(&mut self, object: ObjectName) -> bool {
+    pub(crate) fn mark_used(&mut self, object: ObjectName) -> bool {
         self.packs.set_used(object, true).is_some()
     }
 
     /// Reads an object. A damaged one is dropped from the in-memory index, so that a later
     /// [`PackWriter::put`] writes it again.
-    pub fn read(&mut self, object: ObjectName) -> Result<Vec<u8>, String> {
+    pub(crate) fn read(&mut self, object: ObjectName) -> Result<Vec<u8>, String> {
         if let (Some(open), Some(location)) = (&self.open, self.packs.objects.get(&object))
             && location.pack == open.index
             && let Some(start) =
@@ -268,7 +268,7 @@ impl PackWriter {
     }
 
     /// Stores an object, unless it already exists.
-    pub fn put(&mut self, bytes: &[u8]) -> io::Result<ObjectName> {
+    pub(crate) fn put(&mut self, bytes: &[u8]) -> io::Result<ObjectName> {
         let object = ObjectName::of(bytes);
         if self.mark_used(object) {
             return Ok(object);
@@ -364,7 +364,7 @@ impl PackWriter {
     }
 
     /// Like [`Self::finish`], and then repacks if the disk has room for that.
-    pub fn finish_repacked(&mut self) -> io::Result<Vec<ObjectName>> {
+    pub(crate) fn finish_repacked(&mut self) -> io::Result<Vec<ObjectName>> {
         let packs = self.finish()?;
         match self.repack().and_then(|()| self.finish()) {
             Err(error) if disk::is_full(&error) => {
@@ -376,7 +376,7 @@ impl PackWriter {
     }
 
     /// Finishes the last pack. Returns all packs that the save needs.
-    pub fn finish(&mut self) -> io::Result<Vec<ObjectName>> {
+    pub(crate) fn finish(&mut self) -> io::Result<Vec<ObjectName>> {
         self.finish_pack()?;
         let used = self.packs.objects.values().filter(|location| location.is_used);
         let used: BTreeSet<u32> = used.map(|location| location.pack).collect();

@@ -31,7 +31,7 @@ const RELEASE_DIVISOR: u64 = 32;
 
 /// Announces a save, and returns its pin file if it gets one. The file stays open until the
 /// session ends.
-pub fn begin_save(store: &Store) -> Result<Option<InodeId>, Failure> {
+pub(crate) fn begin_save(store: &Store) -> Result<Option<InodeId>, Failure> {
     let client = store.client();
     let opened = write::created(client.call(Call::Op(Op::BeginSave)))
         .and_then(|ino| client.call(Call::Open { ino }).map(|_| ino));
@@ -41,7 +41,7 @@ pub fn begin_save(store: &Store) -> Result<Option<InodeId>, Failure> {
     }
 }
 
-pub struct Pins<'a> {
+pub(crate) struct Pins<'a> {
     client: &'a Client,
     ino: InodeId,
     space: Space,
@@ -50,12 +50,12 @@ pub struct Pins<'a> {
 }
 
 impl<'a> Pins<'a> {
-    pub fn new(client: &'a Client, ino: InodeId, space: Space) -> Self {
+    pub(crate) fn new(client: &'a Client, ino: InodeId, space: Space) -> Self {
         Pins { client, ino, space, chunks: Vec::new() }
     }
 
     /// Notes a chunk for later. Returns false if the caller must copy it now.
-    pub fn defer(&mut self, chunk: ObjectName, length: u32) -> bool {
+    pub(crate) fn defer(&mut self, chunk: ObjectName, length: u32) -> bool {
         let inodes = self.space.inodes_available.min(self.space.available / INODE_BYTES);
         let has_room = (self.chunks.len() as u64) < PINS_MAX.min(inodes / METADATA_DIVISOR);
         // Small files are packed into one chunk.
@@ -66,7 +66,7 @@ impl<'a> Pins<'a> {
     }
 
     /// Pins the chunks. The snapshot must still exist.
-    pub fn pin(&mut self) -> Result<(), Status> {
+    pub(crate) fn pin(&mut self) -> Result<(), Status> {
         let mut seen = BTreeSet::new();
         self.chunks.retain(|(chunk, _)| seen.insert(*chunk));
         let calls = (0..self.chunks.len()).step_by(WRITE_PATCHES_MAX).map(|first| {
@@ -78,7 +78,7 @@ impl<'a> Pins<'a> {
     }
 
     /// Reads and releases the pinned chunks. The caller must check their hashes.
-    pub fn take(&self) -> impl Iterator<Item = Result<(ObjectName, Bytes), Status>> {
+    pub(crate) fn take(&self) -> impl Iterator<Item = Result<(ObjectName, Bytes), Status>> {
         let reads = self.chunks.iter().enumerate().map(|(slot, (_, length))| {
             let offset = slot as u64 * SLOT_BYTES;
             (slot, *length as usize, DataCall::ReadChunk { ino: self.ino, offset })

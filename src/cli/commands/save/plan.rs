@@ -25,7 +25,7 @@ const IMAGE_BYTES: usize = 512;
 
 /// Which entries of the live tree a restore shares.
 #[derive(Clone, Copy)]
-pub enum Sharing<'a> {
+pub(crate) enum Sharing<'a> {
     /// Those that the saved cluster shared. What the map does not cover becomes live, so any forks
     /// in it become copies, of up to `copies_max` entries in all.
     AsSaved { map: &'a ForkMap, copies_max: u64 },
@@ -34,7 +34,7 @@ pub enum Sharing<'a> {
 }
 
 #[derive(Default)]
-pub struct Plan {
+pub(crate) struct Plan {
     pub images: Vec<Image>,
     /// See [`Schedule::batches`].
     pub batches: Vec<Vec<Step>>,
@@ -53,7 +53,7 @@ pub struct Plan {
 impl Plan {
     /// Plans to restore `top` and its snapshots at `path`. Returns `None` if that takes too many
     /// copies.
-    pub fn new(
+    pub(crate) fn new(
         packs: &mut Packs,
         forks: &Forks,
         path: &str,
@@ -91,11 +91,11 @@ impl Plan {
     }
 
     /// The image of a snapshot, or of a subdirectory of an image.
-    pub fn image_of(&self, forks: &Forks, directory: &Entry) -> Option<ImageId> {
+    pub(crate) fn image_of(&self, forks: &Forks, directory: &Entry) -> Option<ImageId> {
         self.whole.get(&forks.image_digest(directory)).copied()
     }
 
-    pub fn base_of(&self, path: &str, directory: &Entry) -> Option<ImageId> {
+    pub(crate) fn base_of(&self, path: &str, directory: &Entry) -> Option<ImageId> {
         self.bases.get(&live_key(path, directory)).copied()
     }
 }

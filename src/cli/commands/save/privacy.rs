@@ -20,7 +20,7 @@ const LIST_AND_ENTER: u16 = 0o055;
 
 /// Who may use a directory.
 #[derive(Clone, Copy, PartialEq)]
-pub struct Access {
+pub(crate) struct Access {
     mode: u16,
     uid: u32,
     gid: u32,
@@ -29,14 +29,14 @@ pub struct Access {
 
 impl Access {
     /// Stands for a private directory of which nothing else is known.
-    pub const ONLY_ROOT: Self = Access { mode: 0o700, uid: 0, gid: 0, has_acl: false };
+    pub(crate) const ONLY_ROOT: Self = Access { mode: 0o700, uid: 0, gid: 0, has_acl: false };
 
-    pub fn saved(entry: &Entry) -> Self {
+    pub(crate) fn saved(entry: &Entry) -> Self {
         let has_acl = entry.attributes.iter().any(is_access_acl);
         Access { mode: entry.mode.0, uid: entry.uid, gid: entry.gid, has_acl }
     }
 
-    pub fn current(directory: &Attributes) -> Self {
+    pub(crate) fn current(directory: &Attributes) -> Self {
         let has_acl = directory.xattrs.has(XattrFlags::ACCESS_ACL);
         Access { mode: directory.mode, uid: directory.uid, gid: directory.gid, has_acl }
     }
@@ -54,13 +54,13 @@ impl Access {
 }
 
 /// A directory that one has to pass to reach the files.
-pub struct Guard {
+pub(crate) struct Guard {
     pub path: TreePath,
     pub access: Access,
 }
 
 /// The directories above `path` that the cluster has now.
-pub fn guards_above(store: &Store, path: &TreePath) -> Result<Vec<Guard>, Status> {
+pub(crate) fn guards_above(store: &Store, path: &TreePath) -> Result<Vec<Guard>, Status> {
     let mut guards = Vec::new();
     for path in ancestors(path) {
         match store.lookup(&path) {
@@ -75,7 +75,7 @@ pub fn guards_above(store: &Store, path: &TreePath) -> Result<Vec<Guard>, Status
 }
 
 /// Whether a directory above `path` is private, or cannot be examined.
-pub fn may_be_guarded(store: &Store, path: &TreePath) -> bool {
+pub(crate) fn may_be_guarded(store: &Store, path: &TreePath) -> bool {
     // Unlike a lookup, this takes nothing from a silent mount.
     let is_public =
         |it: &TreePath| store.find_source(it).is_ok_and(|it| !Access::current(&it).is_private());
@@ -83,7 +83,7 @@ pub fn may_be_guarded(store: &Store, path: &TreePath) -> bool {
 }
 
 /// Whether both paths are in one directory, and the cluster still has it.
-pub fn are_siblings(store: &Store, one: &TreePath, other: &TreePath) -> bool {
+pub(crate) fn are_siblings(store: &Store, one: &TreePath, other: &TreePath) -> bool {
     let parents = ancestors(one).pop().zip(ancestors(other).pop());
     parents.is_some_and(|(one, other)| one.bytes() == other.bytes() && store.lookup(&one).is_ok())
 }
@@ -95,7 +95,7 @@ fn ancestors(path: &TreePath) -> Vec<TreePath> {
 }
 
 /// A private directory among the `old` ones for which none of the `new` ones stands in.
-pub fn lost_guard(old: Vec<Guard>, new: &[Guard]) -> Option<TreePath> {
+pub(crate) fn lost_guard(old: Vec<Guard>, new: &[Guard]) -> Option<TreePath> {
     let is_replaced = |old: &Guard| {
         new.iter().any(|new| {
             let is_same = new.path.bytes() == old.path.bytes() && new.access == old.access;
@@ -107,7 +107,7 @@ pub fn lost_guard(old: Vec<Guard>, new: &[Guard]) -> Option<TreePath> {
 }
 
 /// Restricts a saved entry to its owner.
-pub fn restrict(entry: &mut Entry) {
+pub(crate) fn restrict(entry: &mut Entry) {
     if entry.kind != Kind::Symlink {
         entry.mode.0 &= !NOT_OWNER;
         entry.attributes.retain(|xattr| !is_access_acl(xattr));
@@ -115,7 +115,7 @@ pub fn restrict(entry: &mut Entry) {
 }
 
 /// Restricts each entry of a directory to its owner. The new mode also masks an ACL.
-pub fn restrict_entries(store: &Store, directory: InodeId) -> Result<(), Status> {
+pub(crate) fn restrict_entries(store: &Store, directory: InodeId) -> Result<(), Status> {
     let entries = store.entries(directory)?.into_iter().map(|entry| entry.attributes);
     let calls = entries.filter(|entry| entry.kind != FileKind::Symlink).map(|entry| {
         let set = SetAttributes { mode: Some(entry.mode & !NOT_OWNER), ..SetAttributes::default() };

@@ -12,7 +12,7 @@ use crate::failure::short_list;
 use crate::output::format::size_text;
 
 /// Removes older saves of `path`, and the packs that no save needs.
-pub fn run(
+pub(crate) fn run(
     repository: &Repository,
     disk: &Disk,
     work: Option<&WorkDir>,
@@ -37,7 +37,7 @@ pub fn run(
 }
 
 /// Names the saves that hold the most space. A shared pack counts for its newest save.
-pub fn describe_space(repository: &Repository) -> io::Result<String> {
+pub(crate) fn describe_space(repository: &Repository) -> io::Result<String> {
     if let Some(obstacle) = repository.pruning_obstacle() {
         return Ok(obstacle);
     }

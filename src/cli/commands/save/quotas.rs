@@ -12,7 +12,7 @@ use super::format::Entry;
 use crate::failure::Failure;
 
 /// Returns the quotas set on `inodes`. Pass at most one page of a directory listing.
-pub fn read<'a>(
+pub(crate) fn read<'a>(
     client: &Client,
     inodes: impl Iterator<Item = &'a Attributes>,
 ) -> Result<BTreeMap<InodeId, QuotaPolicy>, Failure> {
@@ -29,19 +29,19 @@ pub fn read<'a>(
     }
 }
 
-pub fn removal(ino: InodeId) -> Call {
+pub(crate) fn removal(ino: InodeId) -> Call {
     Call::Op(Op::SetQuota(SetQuota { ino, limits: None, user: None }))
 }
 
 /// A quota to set once its directory is complete, because the contents may exceed it.
-pub struct PendingQuota {
+pub(crate) struct PendingQuota {
     display_path: String,
     set: SetQuota,
 }
 
 impl PendingQuota {
     /// The quota of `entry`, which was restored as `ino`.
-    pub fn of(entry: &Entry, ino: InodeId, display_path: &str) -> Option<Self> {
+    pub(crate) fn of(entry: &Entry, ino: InodeId, display_path: &str) -> Option<Self> {
         let QuotaPolicy { limits, user } = entry.quota?;
         // If a previous owner of the directory set the quota, restore it as set by root.
         let user = Some(user).filter(|user| *user != 0 && *user == entry.uid);
@@ -52,7 +52,11 @@ impl PendingQuota {
     /// Sets the quota. If another quota applies, or the tree is nested too deeply to compute its
     /// usage, returns a note for the user instead: one tenant's files must not block a whole
     /// restore.
-    pub fn restore(self, client: &Client, destination: InodeId) -> Result<Option<String>, Failure> {
+    pub(crate) fn restore(
+        self,
+        client: &Client,
+        destination: InodeId,
+    ) -> Result<Option<String>, Failure> {
         let PendingQuota { display_path, set } = self;
         let outcome = client.query(Query::Quota(destination)).and_then(|reply| match reply {
             QueryReply::Quota(Some(existing)) => {

@@ -8,7 +8,7 @@ use crate::names::shown;
 use crate::output::format::{files_text, size_text};
 
 /// The line of [`Saved::text`] that marks a partial save.
-pub const PARTIAL_LINE: &str = "missing: unflushed changes of an unreachable mount";
+pub(crate) const PARTIAL_LINE: &str = "missing: unflushed changes of an unreachable mount";
 
 /// The result of `dfs save`.
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub struct Saved {
 }
 
 /// The result of `dfs restore`.
-pub struct Restored {
+pub(crate) struct Restored {
     pub save: String,
     pub path: String,
     pub files: u64,
@@ -108,7 +108,7 @@ impl Saved {
 }
 
 impl Restored {
-    pub fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         let Restored { save, path, files, bytes, .. } = self;
         let files = files_text(*files, *bytes);
         let (save, path) = (shown(save), shown(path));
@@ -123,7 +123,7 @@ impl Restored {
             .collect::<String>()
     }
 
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         json!({
             "save": self.save,
             "path": self.path,

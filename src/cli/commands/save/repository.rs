@@ -42,7 +42,7 @@ const TIME_FORMAT: &str = "%Y-%m-%dT%H:%M:%SZ";
 const SECOND: SignedDuration = SignedDuration::from_secs(1);
 const README_NAME: &str = "README.txt";
 /// The subdirectory with one manifest per save.
-pub const SAVES: &str = "saves";
+pub(crate) const SAVES: &str = "saves";
 /// Our own entries, which a partly initialized repository may contain without [`SAVES`].
 const OWN_ENTRIES: [&str; 3] = [README_NAME, "packs", "work"];
 /// Names of entries that operating systems create automatically.
@@ -69,13 +69,13 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
 const PRUNING_MARKER: &str = "removing";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub struct Repository {
+pub(crate) struct Repository {
     root: PathBuf,
 }
 
 impl Repository {
     /// Opens an existing repository.
-    pub fn open(root: &Path) -> Result<Self, Failure> {
+    pub(crate) fn open(root: &Path) -> Result<Self, Failure> {
         let repository = Repository { root: root.to_path_buf() };
         match fs::metadata(repository.saves_path()) {
             Ok(_) => Ok(repository),
@@ -88,7 +88,7 @@ impl Repository {
     }
 
     /// Whether the directory has neither saves nor anything that suggests a mistake.
-    pub fn is_unused(root: &Path) -> Result<bool, Failure> {
+    pub(crate) fn is_unused(root: &Path) -> Result<bool, Failure> {
         let failed = |error| Failure::local(root.display(), &error);
         for entry in fs::read_dir(root).map_err(failed)? {
             let name = entry.map_err(failed)?.file_name();
@@ -100,7 +100,7 @@ impl Repository {
     }
 
     /// Opens a repository for writing, creating it if necessary.
-    pub fn prepare(root: &Path, disk: &Disk) -> Result<Self, Failure> {
+    pub(crate) fn prepare(root: &Path, disk: &Disk) -> Result<Self, Failure> {
         disk.make_directory(root).map_err(|error| match root.parent() {
             // Do not create the parent: it may be missing because a disk is not mounted.
             Some(parent) if error.kind() == io::ErrorKind::NotFound => Failure::new(format!(
@@ -114,7 +114,7 @@ impl Repository {
     }
 
     /// Like [`Self::prepare`], for a save that comes much later. Also tries to write.
-    pub fn prepare_ahead(root: &Path) -> Result<(), Failure> {
+    pub(crate) fn prepare_ahead(root: &Path) -> Result<(), Failure> {
         let disk = Disk::new(|_| Ok(()));
         let _user = disk::ActingUser::owner_of(&root.join(SAVES));
         let repository = Repository::prepare(root, &disk)?;
@@ -126,7 +126,7 @@ impl Repository {
     }
 
     /// Like [`Self::prepare`], but fails if the directory is missing.
-    pub fn prepare_existing(root: &Path, disk: &Disk) -> Result<Self, Failure> {
+    pub(crate) fn prepare_existing(root: &Path, disk: &Disk) -> Result<Self, Failure> {
         let repository = Repository { root: root.to_path_buf() };
         let failed = |error: io::Error| {
             Failure::local(format!("cannot save into {}", root.display()), &error)
@@ -165,29 +165,29 @@ impl Repository {
         disk.sync_directory(&self.root)
     }
 
-    pub fn saves_path(&self) -> PathBuf {
+    pub(crate) fn saves_path(&self) -> PathBuf {
         self.root.join(SAVES)
     }
 
-    pub fn packs_path(&self) -> PathBuf {
+    pub(crate) fn packs_path(&self) -> PathBuf {
         self.root.join("packs")
     }
 
     /// Loads the packs of a save. Also returns why any of them could not be loaded.
-    pub fn packs_of(&self, save: &Manifest) -> (Packs, Vec<String>) {
+    pub(crate) fn packs_of(&self, save: &Manifest) -> (Packs, Vec<String>) {
         let mut packs = Packs::new(self.packs_path());
         let missing = save.packs.iter().filter_map(|&pack| packs.load(pack).err()).collect();
         (packs, missing)
     }
 
     /// Returns the names of the saves, oldest first.
-    pub fn saves(&self) -> io::Result<Vec<String>> {
+    pub(crate) fn saves(&self) -> io::Result<Vec<String>> {
         self.files_in_saves(is_save_name)
     }
 
     /// Returns the names of manifests that were renamed, copied or set aside, followed by
     /// [`Self::saves`]. All of them can be restored, and keep their packs.
-    pub fn restorable_saves(&self) -> io::Result<Vec<String>> {
+    pub(crate) fn restorable_saves(&self) -> io::Result<Vec<String>> {
         let mut names =
             self.files_in_saves(|name| !is_save_name(name) && !name.starts_with('.'))?;
         // What cannot be read may be a manifest too.
@@ -210,14 +210,14 @@ impl Repository {
     }
 
     /// Returns the newest readable save of `path`.
-    pub fn last_save(&self, path: &[u8]) -> io::Result<Option<Manifest>> {
+    pub(crate) fn last_save(&self, path: &[u8]) -> io::Result<Option<Manifest>> {
         let names = self.saves()?;
         let mut saves = names.iter().rev().filter_map(|name| self.read(name).ok());
         Ok(saves.find(|save| save.path().is_ok_and(|saved| saved == path)))
     }
 
     /// Reads the manifest of a save.
-    pub fn read(&self, name: &str) -> Result<Manifest, Failure> {
+    pub(crate) fn read(&self, name: &str) -> Result<Manifest, Failure> {
         let path = self.saves_path().join(name);
         let text = fs::read(&path).map_err(|error| Failure::local(path.display(), &error))?;
         // Check the version first, because a newer format may change every other field.
@@ -237,12 +237,17 @@ impl Repository {
 
     /// Commits a save by writing its manifest, and returns its name. Its packs must already be
     /// durable.
-    pub fn publish(&self, disk: &Disk, work: &WorkDir, save: &Manifest) -> io::Result<String> {
+    pub(crate) fn publish(
+        &self,
+        disk: &Disk,
+        work: &WorkDir,
+        save: &Manifest,
+    ) -> io::Result<String> {
         self.publish_as(disk, work, save, None)
     }
 
     /// Like [`Self::publish`], but if a name is given, takes it and replaces any save of that name.
-    pub fn publish_as(
+    pub(crate) fn publish_as(
         &self,
         disk: &Disk,
         work: &WorkDir,
@@ -282,7 +287,7 @@ impl Repository {
     }
 
     /// Gathers what the rules need to know about the saves of `path`.
-    pub fn list(&self, path: &[u8]) -> io::Result<Listing> {
+    pub(crate) fn list(&self, path: &[u8]) -> io::Result<Listing> {
         let mut listing = Listing::default();
         for file_name in self.restorable_saves()? {
             match self.read(&file_name) {
@@ -299,7 +304,7 @@ impl Repository {
     }
 
     /// The disk space that these packs take.
-    pub fn size_of(&self, packs: &[ObjectName]) -> u64 {
+    pub(crate) fn size_of(&self, packs: &[ObjectName]) -> u64 {
         let paths = packs.iter().map(|&pack| packs::path_in(&self.packs_path(), pack, "pack"));
         paths.filter_map(|path| path.metadata().ok()).map(|file| file.len()).sum()
     }
@@ -336,13 +341,13 @@ impl Repository {
     }
 
     /// Explains why nothing can be pruned, if a manifest cannot be read. It could use any pack.
-    pub fn pruning_obstacle(&self) -> Option<String> {
+    pub(crate) fn pruning_obstacle(&self) -> Option<String> {
         let failure = self.list(b"").ok()?.unreadable?;
         Some(format!("no old saves are removed until this file is readable or gone: {failure}"))
     }
 
     /// Gives a save of the root a second name, which ends with `suffix`.
-    pub fn set_aside(&self, disk: &Disk, name: &str, suffix: &str) -> io::Result<()> {
+    pub(crate) fn set_aside(&self, disk: &Disk, name: &str, suffix: &str) -> io::Result<()> {
         let listing = self.list(b"")?;
         let save = listing.find(name).ok_or(io::ErrorKind::NotFound)?;
         let Some(second_name) = listing.second_name(save, suffix) else { return Ok(()) };
@@ -359,16 +364,16 @@ impl Repository {
     }
 
     /// Returns the saves that a restore has passed over, for example because this disk was absent.
-    pub fn unrestored_saves(&self) -> io::Result<Vec<String>> {
+    pub(crate) fn unrestored_saves(&self) -> io::Result<Vec<String>> {
         self.files_in_saves(|name| name.ends_with(UNRESTORED))
     }
 
-    pub fn remove_save(&self, disk: &Disk, name: &str) -> io::Result<()> {
+    pub(crate) fn remove_save(&self, disk: &Disk, name: &str) -> io::Result<()> {
         disk.remove(&self.saves_path().join(name))
     }
 
     /// Removes unreferenced packs, unless another command is active.
-    pub fn remove_packs(&self, disk: &Disk, work: &WorkDir) -> io::Result<()> {
+    pub(crate) fn remove_packs(&self, disk: &Disk, work: &WorkDir) -> io::Result<()> {
         // A removed manifest must not return without its packs after a power failure.
         disk.sync_directory(&self.saves_path())?;
         // A concurrent save may depend on packs that no manifest lists yet. To protect them, we
@@ -405,7 +410,7 @@ fn is_user_file(name: &str) -> bool {
         && !SYSTEM_ENTRIES.iter().any(|system| system.eq_ignore_ascii_case(name))
 }
 
-pub fn is_save_name(name: &str) -> bool {
+pub(crate) fn is_save_name(name: &str) -> bool {
     DateTime::strptime(NAME_FORMAT, name).is_ok()
 }
 
@@ -446,18 +451,18 @@ fn rename_no_replace(disk: &Disk, from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Returns the current time in the manifest's format.
-pub fn now() -> String {
+pub(crate) fn now() -> String {
     Timestamp::now().strftime(TIME_FORMAT).to_string()
 }
 
 /// Like [`now`], but later than the save `name`, which another machine's clock may have dated.
-pub fn now_after(name: &str) -> String {
+pub(crate) fn now_after(name: &str) -> String {
     let after = DateTime::strptime(NAME_FORMAT, name).and_then(|time| time.checked_add(SECOND));
     after.map_or_else(|_| now(), |after| now().max(after.strftime(TIME_FORMAT).to_string()))
 }
 
 /// One command's directory for incomplete files and its heartbeat. Removed on drop.
-pub struct WorkDir {
+pub(crate) struct WorkDir {
     pub path: PathBuf,
     /// Not an `Instant`, which ignores a suspend. Other commands count that time.
     last_heartbeat: Cell<Time>,
@@ -468,7 +473,7 @@ pub struct WorkDir {
 impl WorkDir {
     /// Creates the directory and removes those of dead commands. Waits for any pruning to finish,
     /// so packs found afterward are safe to use.
-    pub fn create(repository: &Repository, disk: &Disk) -> io::Result<Self> {
+    pub(crate) fn create(repository: &Repository, disk: &Disk) -> io::Result<Self> {
         let name = format!("{:016x}", u64::from_ne_bytes(entropy::draw()?));
         let path = repository.root.join("work").join(name);
         let mut work = WorkDir { path, last_heartbeat: Cell::new(clock::now()), lock: None };
@@ -492,7 +497,7 @@ impl WorkDir {
     }
 
     /// Writes a heartbeat if one is due. Must be called regularly.
-    pub fn heartbeat(&self) -> io::Result<()> {
+    pub(crate) fn heartbeat(&self) -> io::Result<()> {
         if clock::now().since(self.last_heartbeat.get()) >= HEARTBEAT_INTERVAL {
             self.write_heartbeat()?;
         }

@@ -14,7 +14,7 @@ use crate::store::Store;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub fn run(store: &Store, as_json: bool) -> Result<(), Failure> {
+pub(crate) fn run(store: &Store, as_json: bool) -> Result<(), Failure> {
     let saves = wait_for_save(store)?;
     let name = saves.state.newest.name;
     let warning = saves.report.and_then(|report| report.notes.warning);

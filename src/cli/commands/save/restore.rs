@@ -48,9 +48,9 @@ use crate::tree::staging::{self, StagingDir};
 use crate::tree::write;
 
 /// The path of the staging directory.
-pub const STAGING_PATH: &str = "/.dfs-restore";
+pub(crate) const STAGING_PATH: &str = "/.dfs-restore";
 
-pub struct Options<'a> {
+pub(crate) struct Options<'a> {
     pub target: &'a Path,
     /// The name of the save to restore. By default, [`choose_save`] picks one.
     pub save: Option<&'a str>,
@@ -115,7 +115,11 @@ impl Destination {
 }
 
 /// Restores `path`, or the whole save if it is `None`.
-pub fn run(store: &Store, path: Option<&TreePath>, options: &Options) -> Result<Restored, Failure> {
+pub(crate) fn run(
+    store: &Store,
+    path: Option<&TreePath>,
+    options: &Options,
+) -> Result<Restored, Failure> {
     let repository = Repository::open(options.target)?;
     let cluster = store.map()?.cluster.to_string();
     let (name, save, mut notes) = choose_save(&repository, &cluster, path, options)?;
@@ -717,7 +721,7 @@ fn check_space(
 }
 
 /// Empties a closed cluster, in which only an unfinished restore can have left files.
-pub fn remove_leftovers(store: &Store) -> Result<(), Failure> {
+pub(crate) fn remove_leftovers(store: &Store) -> Result<(), Failure> {
     let failed = |status| Failure::status("cannot undo an interrupted restore", status);
     let snapshots = snapshot::snapshots_of(store.client(), ROOT).map_err(failed)?;
     for parent in snapshots.into_iter().chain([ROOT]) {
@@ -736,7 +740,7 @@ pub fn remove_leftovers(store: &Store) -> Result<(), Failure> {
 /// Cleans up after a killed restore, whose leftovers would be mistaken for user files. Fails if a
 /// restore is still running. Also fails if the cleanup finished the killed restore's renames, so
 /// that the user can check the result first.
-pub fn recover_killed_restore(store: &Store) -> Result<(), Failure> {
+pub(crate) fn recover_killed_restore(store: &Store) -> Result<(), Failure> {
     let failed = |status| Failure::status(STAGING_PATH, status);
     let has_moved = staging::remove_abandoned(store.client(), staging::RESTORE.as_bytes());
     if has_moved.map_err(failed)? {
@@ -760,7 +764,7 @@ fn create_staging_dir(client: &Client) -> Result<InodeId, Failure> {
 }
 
 /// The error for a save or restore that conflicts with a running restore.
-pub fn in_progress_error() -> Failure {
+pub(crate) fn in_progress_error() -> Failure {
     Failure::new(format!(
         "a `dfs restore` is in progress; try again in a minute. If none is running, a killed one \
          left {STAGING_PATH} behind: move out anything you need, then remove it"

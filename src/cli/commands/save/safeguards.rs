@@ -23,7 +23,7 @@ use crate::tree::staging;
 /// would end up on the file system that contains the mount point.
 ///
 /// `location` is `target` as the history records it: `host:directory`.
-pub fn check_repository_present(
+pub(crate) fn check_repository_present(
     store: &Store,
     path: &TreePath,
     target: &Path,
@@ -47,7 +47,7 @@ pub fn check_repository_present(
 
 /// Fails while a `dfs restore` is running, so that a half-restored tree does not become the newest
 /// save. A restore is detected by its staging directory, [`STAGING_PATH`].
-pub fn check_no_restore(store: &Store) -> Result<(), Failure> {
+pub(crate) fn check_no_restore(store: &Store) -> Result<(), Failure> {
     let client = store.client();
     let to_failure = |status| Failure::status(STAGING_PATH, status);
     // An unresponsive mount may hold a delegation on the root directory. A normal lookup would then
@@ -69,7 +69,7 @@ pub fn check_no_restore(store: &Store) -> Result<(), Failure> {
 }
 
 /// Fails if any files were unreadable, unless `--partial` was given.
-pub fn check_unreadable(
+pub(crate) fn check_unreadable(
     path: &TreePath,
     allow_partial: bool,
     unreadable: &[String],
@@ -90,7 +90,7 @@ pub fn check_unreadable(
 ///
 /// A power failure wipes the in-memory cluster, which restarts empty and with a new ID. Without
 /// this check, the next scheduled `dfs save` would record the empty state as the newest save.
-pub fn check_empty_save(
+pub(crate) fn check_empty_save(
     path: &TreePath,
     target: &Path,
     previous_file_count: u64,
@@ -109,7 +109,7 @@ pub fn check_empty_save(
 /// Like [`check_empty_save`], for a scheduled save of a cluster that has some `files` already:
 /// applications may have created them since the power failure. Fails if the cluster has fewer files
 /// than the `last` save, and was neither restored nor recovered.
-pub fn check_scheduled_save(
+pub(crate) fn check_scheduled_save(
     cluster: &Cluster,
     target: &Path,
     last: &Manifest,

@@ -15,14 +15,14 @@ const WORKING_ENTRIES_MAX: usize = 2048;
 
 /// Changes a family's working directory into an image, and freezes it.
 #[derive(Clone, Copy)]
-pub struct Step {
+pub(crate) struct Step {
     pub image: ImageId,
     pub family: usize,
     /// Whether the working directory is no longer needed afterwards.
     pub is_last: bool,
 }
 
-pub struct Schedule {
+pub(crate) struct Schedule {
     /// The steps of a batch are independent. An image without a step is built inside its parent.
     pub batches: Vec<Vec<Step>>,
     /// The number of frozen inodes.
@@ -38,7 +38,7 @@ struct Change {
 }
 
 impl Schedule {
-    pub fn new(images: &[Image]) -> Self {
+    pub(crate) fn new(images: &[Image]) -> Self {
         let mut families = Vec::new();
         for mut members in family_trees(images) {
             while !members.is_empty() {

@@ -14,7 +14,11 @@ use crate::failure::error_text;
 /// Checks that the packs of a save are present, and verifies a random sample of about `bytes`.
 /// Damage is rarely confined to one pack, so after finding any it verifies all of them. It marks
 /// the damaged ones, so that the next save replaces them.
-pub fn scrub(repository: &Repository, save: &Manifest, mut bytes: u64) -> Result<(), String> {
+pub(crate) fn scrub(
+    repository: &Repository,
+    save: &Manifest,
+    mut bytes: u64,
+) -> Result<(), String> {
     let mut result = save.packs.iter().try_for_each(|&pack| check_files(repository, pack));
     result = result.and_then(|()| check_lists(repository, save));
     if bytes == 0 {

@@ -8,7 +8,7 @@ use super::format::{Entry, Manifest};
 use super::packs::Packs;
 
 /// What to restore.
-pub struct Selection {
+pub(crate) struct Selection {
     /// The path of `entry`, relative to the root of the save.
     pub names: Vec<Name>,
     pub entry: Entry,
@@ -19,7 +19,7 @@ pub struct Selection {
 
 impl Selection {
     /// Selects the file, directory or `.snap` at `names`.
-    pub fn find(
+    pub(crate) fn find(
         packs: &mut Packs,
         save: &Manifest,
         names: &[Name],
@@ -55,7 +55,7 @@ impl Selection {
 
     /// Selects the snapshot that contains `names`, or all in that `.snap`. A snapshot is read-only,
     /// so it can return to its place only as a whole.
-    pub fn whole_snapshots(
+    pub(crate) fn whole_snapshots(
         packs: &mut Packs,
         save: &Manifest,
         names: &[Name],
@@ -81,7 +81,7 @@ impl Selection {
 }
 
 /// The path of a snapshot, relative to the tree for which it was read.
-pub fn path_of(snapshot: &Entry) -> Result<Vec<Name>, String> {
+pub(crate) fn path_of(snapshot: &Entry) -> Result<Vec<Name>, String> {
     let name = Name::new(snapshot.name()?).map_err(|status| status.to_string())?;
     Ok([snapshot.snapshot_of()?, vec![Name::snapshots(), name]].concat())
 }

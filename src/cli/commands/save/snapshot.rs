@@ -24,7 +24,7 @@ const GRACE_PERIOD: Duration = Duration::from_secs(10);
 const ATTEMPTS_MAX: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub struct TempSnapshot<'a> {
+pub(crate) struct TempSnapshot<'a> {
     client: &'a Client,
     /// The root directory of the snapshot.
     pub top: Attributes,
@@ -37,7 +37,7 @@ impl<'a> TempSnapshot<'a> {
     /// Creates the snapshot. An inner error means that the caller should save the live tree
     /// instead: for example, the cluster is out of memory, or the user does not own the
     /// directory or has a read-only key.
-    pub fn create(
+    pub(crate) fn create(
         store: &'a Store,
         path: &TreePath,
         directory: InodeId,
@@ -100,13 +100,13 @@ impl Drop for TempSnapshot<'_> {
 }
 
 /// Whether a save could have chosen this name for its snapshot.
-pub fn is_temporary(name: &Name) -> bool {
+pub(crate) fn is_temporary(name: &Name) -> bool {
     let number = name.as_bytes().strip_prefix(SNAPSHOT_PREFIX.as_bytes());
     number.is_some_and(|digits| digits.len() == 16 && digits.iter().all(u8::is_ascii_hexdigit))
 }
 
 /// Looks up the `.snap` of `directory`.
-pub fn snapshots_of(client: &Client, directory: InodeId) -> Result<Option<InodeId>, Status> {
+pub(crate) fn snapshots_of(client: &Client, directory: InodeId) -> Result<Option<InodeId>, Status> {
     match client.query(Query::Lookup { parent: directory, name: Name::snapshots() }) {
         Ok(QueryReply::Attributes(attributes)) if attributes.xattrs.has(XattrFlags::SNAPSHOTS) => {
             Ok(Some(attributes.ino))

@@ -31,7 +31,7 @@ const KEEP: u32 = 6;
 const SNAPSHOTS_MAX: u32 = 2;
 
 /// Runs the task in `order`, which is JSON.
-pub fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure> {
+pub(crate) fn run(global: &Global, directory: &Path, order: &str) -> Result<(), Failure> {
     let _ = prctl::set_pdeathsig(Signal::SIGKILL);
     let mismatch = |_| Failure::new("dfs and dfs-node are of different releases");
     let order: Order = Level::OWN.on_link(|| serde_json::from_str(order)).map_err(mismatch)?;

@@ -21,7 +21,7 @@ use crate::tree::{read, staging, write};
 /// Maximum number of searches for the path of a directory that keeps being moved.
 const ATTEMPTS_MAX: u32 = 16;
 
-pub struct UserSnapshot {
+pub(crate) struct UserSnapshot {
     pub path: TreePath,
     /// See [`Entry::snapshot_of`].
     pub of: Vec<Name>,
@@ -30,18 +30,18 @@ pub struct UserSnapshot {
 }
 
 #[derive(Default)]
-pub struct Found {
+pub(crate) struct Found {
     pub snapshots: Vec<UserSnapshot>,
     /// See [`super::format::Manifest::emptied`].
     pub emptied: Vec<Entry>,
 }
 
-pub fn components(path: &TreePath) -> Vec<Name> {
+pub(crate) fn components(path: &TreePath) -> Vec<Name> {
     path.with_parents().filter_map(|part| part.name().cloned()).collect()
 }
 
 /// Lists the snapshots of `top` and the directories below it, by directory and then by age.
-pub fn list(store: &Store, top: &TreePath) -> Result<Found, Failure> {
+pub(crate) fn list(store: &Store, top: &TreePath) -> Result<Found, Failure> {
     let failed = |status| Failure::status("cannot list snapshots", status);
     let mut all = Found::default();
     let mut after = Some(InodeId(0));
@@ -136,7 +136,7 @@ fn path_of(client: &Client, item: &WithSnapshots) -> Result<TreePath, Status> {
 }
 
 /// Makes a copy of `source` the saved `snapshot`, whose path starts at the directory `top`.
-pub fn attach(
+pub(crate) fn attach(
     client: &Client,
     source: InodeId,
     top: InodeId,
@@ -172,7 +172,7 @@ pub fn attach(
 
 /// Restores an `emptied` `.snap`, whose path starts at the directory `top`. The cluster keeps only
 /// one that has held a snapshot, so this briefly adds one, of an empty directory in `staging`.
-pub fn attach_none(
+pub(crate) fn attach_none(
     client: &Client,
     staging: InodeId,
     top: InodeId,

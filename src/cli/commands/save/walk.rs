@@ -58,7 +58,7 @@ const SNAPSHOTS_PER_LIST: usize = 512;
 /// Number of directory listings to prefetch.
 const LISTINGS_PREFETCHED: usize = 16;
 
-pub struct Saver<'a> {
+pub(crate) struct Saver<'a> {
     store: &'a Store,
     writer: &'a mut PackWriter,
     work: &'a WorkDir,
@@ -227,7 +227,7 @@ struct ReadPlan {
 
 impl<'a> Saver<'a> {
     /// Prepares to save the live tree.
-    pub fn new(
+    pub(crate) fn new(
         store: &'a Store,
         writer: &'a mut PackWriter,
         work: &'a WorkDir,
@@ -255,7 +255,7 @@ impl<'a> Saver<'a> {
 
     /// Releases the snapshot and copies the deferred chunks. After an inner error, the entries
     /// saved so far refer to missing data.
-    pub fn copy_deferred(
+    pub(crate) fn copy_deferred(
         &mut self,
         snapshot: Option<TempSnapshot>,
     ) -> Result<Result<(), Status>, AttemptError> {
@@ -277,7 +277,7 @@ impl<'a> Saver<'a> {
 
     /// Saves users' snapshots, and returns the list objects with their entries. `previous` has
     /// those of the previous save.
-    pub fn save_snapshots(
+    pub(crate) fn save_snapshots(
         &mut self,
         snapshots: Vec<UserSnapshot>,
         previous: Vec<Entry>,
@@ -319,7 +319,10 @@ impl<'a> Saver<'a> {
     }
 
     /// Stores entries that belong to no directory.
-    pub fn put_entries(&mut self, entries: &[Entry]) -> Result<Vec<ObjectName>, AttemptError> {
+    pub(crate) fn put_entries(
+        &mut self,
+        entries: &[Entry],
+    ) -> Result<Vec<ObjectName>, AttemptError> {
         entries.iter().for_each(|entry| self.used_lists.add_top(entry));
         let lists = entries.chunks(SNAPSHOTS_PER_LIST);
         let lists = lists.map(|list| String::from_iter(list.iter().map(Entry::to_json_line)));
@@ -327,7 +330,7 @@ impl<'a> Saver<'a> {
     }
 
     /// Stores the map of the forks that [`Self::save_root`] has found.
-    pub fn put_fork_map(&mut self) -> Result<Vec<ObjectName>, AttemptError> {
+    pub(crate) fn put_fork_map(&mut self) -> Result<Vec<ObjectName>, AttemptError> {
         self.survey.objects().map(|object| Ok(self.writer.put(object.as_bytes())?)).collect()
     }
 
@@ -336,7 +339,7 @@ impl<'a> Saver<'a> {
     }
 
     /// Saves the directory at `path`, by reading it or its snapshot at `source`.
-    pub fn save_root(
+    pub(crate) fn save_root(
         &mut self,
         path: &TreePath,
         source: Attributes,

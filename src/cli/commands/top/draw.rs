@@ -37,7 +37,7 @@ const LABEL_WIDTH_MIN: u16 = 24;
 
 /// UI state that the user controls with the keyboard.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub(crate) struct View {
     pub order: SortOrder,
     /// The highlighted client; see [`ClientRow::client`].
     pub selected: Option<u32>,
@@ -49,7 +49,7 @@ pub struct View {
 }
 
 /// Draws the whole screen. `note` explains why the data is stale, and replaces the key hints.
-pub fn draw(frame: &mut Frame, stats: Option<&Stats>, view: &View, note: Option<&str>) {
+pub(crate) fn draw(frame: &mut Frame, stats: Option<&Stats>, view: &View, note: Option<&str>) {
     let [header, body, footer] =
         Layout::vertical([Constraint::Length(3), Constraint::Fill(1), Constraint::Length(1)])
             .areas(frame.area());

@@ -26,7 +26,7 @@ use stats::{INTERVAL, Stats};
 const PRINTED_WIDTH: u16 = 120;
 const PRINTED_HEIGHT: u16 = 200;
 
-pub fn run(global: &Global, store: &Store) -> Result<(), Failure> {
+pub(crate) fn run(global: &Global, store: &Store) -> Result<(), Failure> {
     if !global.json && io::stdout().is_terminal() && io::stdin().is_terminal() {
         return screen::run(global, store);
     }

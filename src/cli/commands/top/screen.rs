@@ -28,7 +28,7 @@ const KEY_INTERVAL: Duration = Duration::from_millis(100);
 type Report = Result<Box<ClusterActivity>, Status>;
 
 /// Runs until the user quits or a signal arrives.
-pub fn run(global: &Global, store: &Store) -> Result<(), Failure> {
+pub(crate) fn run(global: &Global, store: &Store) -> Result<(), Failure> {
     let failed = |error| Failure::local("cannot use the terminal", &error);
     // A signal must not kill the process before the terminal is restored.
     interrupt::defer_exit().map_err(failed)?;

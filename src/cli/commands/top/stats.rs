@@ -12,11 +12,11 @@ use dfs_proto::wire::message::{ClusterActivity, MemberReport};
 use serde_json::{Value, json};
 
 /// Time between two reports.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-second rates and latency over the interval between two reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Rates {
+pub(crate) struct Rates {
     /// For a node, counts only operations that applications wait for (see
     /// [`Operation::is_application_traffic`]). For a client, counts all requests.
     pub operations: f64,
@@ -38,7 +38,7 @@ impl Rates {
 
 /// One node.
 #[derive(Clone, Debug)]
-pub struct NodeRow {
+pub(crate) struct NodeRow {
     pub report: MemberReport,
     /// `None` if the node did not report its activity.
     pub rates: Option<Rates>,
@@ -46,7 +46,7 @@ pub struct NodeRow {
 
 /// One operation type, summed over all nodes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct OperationRow {
+pub(crate) struct OperationRow {
     pub operation: Operation,
     pub per_second: f64,
     pub latency: Latency,
@@ -56,7 +56,7 @@ pub struct OperationRow {
 
 /// One client, summed over all nodes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ClientRow {
+pub(crate) struct ClientRow {
     /// As in [`ClientActivity::client`].
     pub client: u32,
     pub host: String,
@@ -68,7 +68,7 @@ pub struct ClientRow {
 
 /// Sort order of nodes and clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum SortOrder {
+pub(crate) enum SortOrder {
     #[default]
     Operations,
     Written,
@@ -78,7 +78,7 @@ pub enum SortOrder {
 
 /// The data for one refresh of the screen.
 #[derive(Clone, Debug)]
-pub struct Stats {
+pub(crate) struct Stats {
     /// A one-sentence summary of the cluster's health.
     pub sentence: String,
     pub severity: health::Severity,
@@ -95,7 +95,7 @@ pub struct Stats {
 
 impl Stats {
     /// Computes the rates between two reports.
-    pub fn between(earlier: &ClusterActivity, later: &ClusterActivity) -> Self {
+    pub(crate) fn between(earlier: &ClusterActivity, later: &ClusterActivity) -> Self {
         let pairs: Vec<ReportPair> = later
             .nodes
             .iter()
@@ -130,7 +130,7 @@ impl Stats {
     }
 
     /// Sorts nodes and clients by name, or the busiest first.
-    pub fn sort(&mut self, order: SortOrder) {
+    pub(crate) fn sort(&mut self, order: SortOrder) {
         let rate = |rates: Option<&Rates>| match (order, rates) {
             (SortOrder::Name, _) | (_, None) => -1.0,
             (SortOrder::Operations, Some(rates)) => rates.operations,
@@ -149,7 +149,7 @@ impl Stats {
     }
 
     /// The output of `dfs top --json`. Times are in seconds, sizes in bytes.
-    pub fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let node = |row: &NodeRow| {
             let member = &row.report.member;
             json!({

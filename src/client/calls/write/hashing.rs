@@ -25,12 +25,12 @@ struct Batch {
 }
 
 impl HashQueue {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 
     /// Starts jobs for the large chunks of a batch. Returns the batch if it does not have to wait.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         jobs: &mut Jobs,
         call: CallId,
@@ -56,7 +56,7 @@ impl HashQueue {
 
     /// Records the hash of the piece with this index. Returns the pieces of all fully hashed
     /// batches at the front of the queue.
-    pub fn on_hashed(&mut self, index: usize, hash: ChunkHash) -> Option<Vec<Piece>> {
+    pub(crate) fn on_hashed(&mut self, index: usize, hash: ChunkHash) -> Option<Vec<Piece>> {
         let batch = self.batches.iter_mut().rfind(|batch| batch.first_index <= index);
         let batch = batch.expect("a batch stays queued until all its hash jobs finish");
         let content = &mut batch.pieces[index - batch.first_index].content;

@@ -29,7 +29,7 @@ struct Move {
 
 impl Aliases {
     /// Records the directory's dentry. Returns whether it is the same as before.
-    pub fn place(&mut self, ino: InodeId, parent: InodeId, name: &[u8]) -> bool {
+    pub(crate) fn place(&mut self, ino: InodeId, parent: InodeId, name: &[u8]) -> bool {
         if self.places.get(&ino).is_some_and(|old| old.0 == parent && old.1 == name) {
             return true;
         }
@@ -42,12 +42,12 @@ impl Aliases {
         false
     }
 
-    pub fn subdirectory(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+    pub(crate) fn subdirectory(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
         self.directories.get(&(parent, name.to_vec())).copied()
     }
 
     /// The names that lead from the root to the directory.
-    pub fn path_of(&self, mut directory: InodeId) -> Option<Vec<Vec<u8>>> {
+    pub(crate) fn path_of(&self, mut directory: InodeId) -> Option<Vec<Vec<u8>>> {
         let mut path = Vec::new();
         // Outdated places can form a cycle.
         while directory != ROOT && path.len() < self.places.len() {
@@ -61,7 +61,7 @@ impl Aliases {
 
     /// Drops the directory's dentry if it is not under `new_parent`. Returns the old parent while
     /// a drop is in progress.
-    pub fn drop_old(
+    pub(crate) fn drop_old(
         &mut self,
         ino: InodeId,
         new_parent: InodeId,
@@ -73,7 +73,7 @@ impl Aliases {
 
     /// Records a directory in a READDIRPLUS reply. Linux does not tell whether it could move the
     /// old dentry, so that is dropped in any case, which does nothing if it has moved.
-    pub fn on_listed(
+    pub(crate) fn on_listed(
         &mut self,
         ino: InodeId,
         parent: InodeId,
@@ -94,19 +94,19 @@ impl Aliases {
     }
 
     /// The old parent of a directory that has moved here, while its dentry is being dropped.
-    pub fn source_of_move_into(&self, directory: InodeId) -> Option<InodeId> {
+    pub(crate) fn source_of_move_into(&self, directory: InodeId) -> Option<InodeId> {
         self.dropping.values().find(|it| it.new_parent == directory).map(|it| it.old_parent)
     }
 
-    pub fn on_notified(&mut self, id: u64) {
+    pub(crate) fn on_notified(&mut self, id: u64) {
         self.dropping.remove(&id);
     }
 
-    pub fn forget(&mut self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
+    pub(crate) fn forget(&mut self, ino: InodeId) -> Option<(InodeId, Vec<u8>)> {
         self.places.remove(&ino).inspect(|place| _ = self.directories.remove(place))
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert_eq!(self.places.len(), self.directories.len());
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Marker {
 }
 
 impl NameCheck {
-    pub fn new(now: Time, reply: Reply) -> Self {
+    pub(crate) fn new(now: Time, reply: Reply) -> Self {
         NameCheck {
             reply,
             verified: DentryId::MIN,

@@ -38,7 +38,7 @@ pub(crate) struct Dentry {
 
 impl Dentry {
     /// Whether the kernel may use it without asking the mount.
-    pub fn is_live(&self, now: Time) -> bool {
+    pub(crate) fn is_live(&self, now: Time) -> bool {
         self.expiry.is_some_and(|expiry| now < expiry)
     }
 
@@ -61,31 +61,34 @@ pub(super) struct LeasedDentries {
 }
 
 impl LeasedDentries {
-    pub fn add(&mut self, now: Time, directory: InodeId, name: Name, dentry: Dentry) {
+    pub(crate) fn add(&mut self, now: Time, directory: InodeId, name: Name, dentry: Dentry) {
         let old = self.directories.entry(directory).or_default().entry(name).or_default();
         *old = (dentry.merge(now, old.0), now);
     }
 
-    pub fn take(&mut self, directory: InodeId, name: &Name) -> Option<Dentry> {
+    pub(crate) fn take(&mut self, directory: InodeId, name: &Name) -> Option<Dentry> {
         Some(self.directories.get_mut(&directory)?.remove(name)?.0)
     }
 
     /// Removes all of the directory's dentries, and returns them in no particular order.
-    pub fn take_all(&mut self, directory: InodeId) -> impl Iterator<Item = (Name, Dentry)> + use<> {
+    pub(crate) fn take_all(
+        &mut self,
+        directory: InodeId,
+    ) -> impl Iterator<Item = (Name, Dentry)> + use<> {
         let names = self.directories.remove(&directory).into_iter().flatten();
         names.map(|(name, (dentry, _))| (name, dentry))
     }
 
-    pub fn directories(&self) -> Vec<InodeId> {
+    pub(crate) fn directories(&self) -> Vec<InodeId> {
         self.directories.keys().copied().collect()
     }
 
-    pub fn all_mut(&mut self) -> impl Iterator<Item = &mut Dentry> {
+    pub(crate) fn all_mut(&mut self) -> impl Iterator<Item = &mut Dentry> {
         self.directories.values_mut().flat_map(HashMap::values_mut).map(|(dentry, _)| dentry)
     }
 
     /// Forgets the dentries that had expired by `time`.
-    pub fn forget_expired(&mut self, time: Time) {
+    pub(crate) fn forget_expired(&mut self, time: Time) {
         self.directories.retain(|_, names| {
             names.retain(|_, (dentry, replied)| time <= *replied || dentry.is_live(time));
             names.shrink_to(KEPT_CAPACITY.max(4 * names.len()));

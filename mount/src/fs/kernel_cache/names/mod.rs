@@ -161,7 +161,7 @@ impl Names {
     }
 
     /// Whether a request in flight holds the directory's lock exclusively.
-    pub fn is_changing(&self, directory: InodeId) -> bool {
+    pub(crate) fn is_changing(&self, directory: InodeId) -> bool {
         self.requests.values().any(|effect| match effect {
             Effect::Finds { .. } => false,
             Effect::Changes(parent) => *parent == directory,
@@ -359,7 +359,7 @@ impl Names {
         Renewal { thread, until }
     }
 
-    pub fn may_guard(&self) -> bool {
+    pub(crate) fn may_guard(&self) -> bool {
         self.sees_permission_checks && !self.is_retired
     }
 
@@ -395,7 +395,7 @@ impl Names {
     }
 
     /// See [`Aliases::source_of_move_into`].
-    pub fn source_of_move_into(&self, directory: InodeId) -> Option<InodeId> {
+    pub(crate) fn source_of_move_into(&self, directory: InodeId) -> Option<InodeId> {
         self.aliases.source_of_move_into(directory)
     }
 
@@ -411,7 +411,7 @@ impl Names {
         id
     }
 
-    pub fn is_marker_pending(&self, id: u64) -> bool {
+    pub(crate) fn is_marker_pending(&self, id: u64) -> bool {
         self.markers.contains(&id)
     }
 

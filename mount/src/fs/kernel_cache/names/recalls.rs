@@ -15,7 +15,13 @@ const LINGERING_MAX: usize = 16;
 impl Names {
     /// Ends the lease on one of the directory's names, or on all. Returns whether the recall `id`
     /// must wait for a [`NameEvent::Recalled`].
-    pub fn recall(&mut self, now: Time, id: u64, directory: InodeId, name: Option<&Name>) -> bool {
+    pub(crate) fn recall(
+        &mut self,
+        now: Time,
+        id: u64,
+        directory: InodeId,
+        name: Option<&Name>,
+    ) -> bool {
         self.end_lease(now, directory, name);
         let is_locked = self.is_changing(directory);
         let lock_deadline = if is_locked { now } else { now + limits::RECALL_WAIT_MAX };
@@ -50,7 +56,7 @@ impl Names {
     }
 
     /// Called when the session, and with it every lease and recall, is lost.
-    pub fn on_session_lost(&mut self, now: Time) {
+    pub(crate) fn on_session_lost(&mut self, now: Time) {
         self.recalls.clear();
         self.deadlines.clear();
         for directory in self.leased.directories() {

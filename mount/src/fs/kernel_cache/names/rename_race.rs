@@ -47,7 +47,7 @@ const REFUSAL_RETENTION: Duration = limits::KERNEL_NAMES_TTL.saturating_mul(2);
 pub(crate) struct Link(InodeId, u64);
 
 impl Link {
-    pub fn new(parent: InodeId, name: &[u8]) -> Self {
+    pub(crate) fn new(parent: InodeId, name: &[u8]) -> Self {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
         Link(parent, hasher.finish())
@@ -91,12 +91,12 @@ pub(crate) struct Lookup {
 }
 
 impl Lookup {
-    pub fn parent(&self) -> InodeId {
+    pub(crate) fn parent(&self) -> InodeId {
         self.link.0
     }
 
     /// Whether this may be the second lookup of a rename whose source is `old` in `directory`.
-    pub fn may_follow(&self, directory: InodeId, old: &Unleased) -> bool {
+    pub(crate) fn may_follow(&self, directory: InodeId, old: &Unleased) -> bool {
         let source = Link::new(directory, old.name.as_bytes());
         source != self.link
             && self.previous.is_none_or(|previous| {
@@ -105,7 +105,7 @@ impl Lookup {
     }
 
     /// Whether the call certainly began before the rename that has moved `old` here returned.
-    pub fn overlaps_move_of(&self, old: &Unleased) -> bool {
+    pub(crate) fn overlaps_move_of(&self, old: &Unleased) -> bool {
         self.checked <= old.since
     }
 }
@@ -133,7 +133,7 @@ pub(crate) struct RenameRaces {
 }
 
 impl RenameRaces {
-    pub fn on_request(&mut self, now: Time, token: u64, id: u32, request: &Request) {
+    pub(crate) fn on_request(&mut self, now: Time, token: u64, id: u32, request: &Request) {
         let looks_up = match request {
             Request::Lookup { parent, name } => Some(Link::new(*parent, name)),
             _ if request.may_be_background() => return,
@@ -171,30 +171,30 @@ impl RenameRaces {
         }
     }
 
-    pub fn lookup(&self, token: u64) -> Option<Lookup> {
+    pub(crate) fn lookup(&self, token: u64) -> Option<Lookup> {
         self.lookups.get(&token).copied()
     }
 
     /// Records that a call on this name fails with `ESTALE`.
-    pub fn on_refused(&mut self, now: Time, link: Link) {
+    pub(crate) fn on_refused(&mut self, now: Time, link: Link) {
         self.refusals.truncate(REFUSALS_MAX - 1);
         self.refusals.push_front((link, now));
     }
 
     /// When the last call failed with `ESTALE`, if Linux may still be repeating it.
-    pub fn last_refusal(&self, now: Time) -> Option<Time> {
+    pub(crate) fn last_refusal(&self, now: Time) -> Option<Time> {
         self.refusals.front().map(|(_, at)| *at).filter(|at| now < *at + REFUSAL_RETENTION)
     }
 
     /// Returns the number of a new decoy.
-    pub fn add_decoy(&mut self, now: Time, token: u64, real: InodeId) -> InodeId {
+    pub(crate) fn add_decoy(&mut self, now: Time, token: u64, real: InodeId) -> InodeId {
         let ino = InodeId(DECOY_BIT | token);
         self.decoys.insert(ino, Decoy { real, sent: now });
         ino
     }
 
     /// The decoy that a path walk has ended at or is passing through.
-    pub fn decoy_in(&self, request: &Request) -> Option<Decoy> {
+    pub(crate) fn decoy_in(&self, request: &Request) -> Option<Decoy> {
         match request {
             Request::GetAttributes { ino }
             | Request::SetAttributes { ino, .. }
@@ -205,7 +205,13 @@ impl RenameRaces {
     }
 
     /// Records a reply that is being sent, and keeps decoys out of the cache.
-    pub fn on_sent(&mut self, now: Time, token: u64, reply: &Reply, policy: &mut CachePolicy) {
+    pub(crate) fn on_sent(
+        &mut self,
+        now: Time,
+        token: u64,
+        reply: &Reply,
+        policy: &mut CachePolicy,
+    ) {
         self.lookups.remove(&token);
         match (self.creates.remove(&token), reply) {
             (Some(id), Reply::Error(Status::Stale)) => {
@@ -229,12 +235,12 @@ impl RenameRaces {
     }
 
     /// Records a directory that the kernel took from a READDIRPLUS reply.
-    pub fn on_listed(&mut self, ino: InodeId) {
+    pub(crate) fn on_listed(&mut self, ino: InodeId) {
         self.checks.insert(ino, Checks { answered: self.listed, cached: self.listed });
     }
 
     /// Called when the kernel evicts the inode.
-    pub fn forget(&mut self, ino: InodeId) {
+    pub(crate) fn forget(&mut self, ino: InodeId) {
         self.checks.remove(&ino);
         self.decoys.remove(&ino);
     }

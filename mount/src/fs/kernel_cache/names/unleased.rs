@@ -28,7 +28,7 @@ pub(crate) struct DentryId {
 }
 
 impl DentryId {
-    pub const MIN: DentryId = DentryId { directory: InodeId(0), serial: 0 };
+    pub(crate) const MIN: DentryId = DentryId { directory: InodeId(0), serial: 0 };
     const MAX: DentryId = DentryId { directory: InodeId(u64::MAX), serial: u64::MAX };
 
     fn all_in(directory: InodeId) -> RangeInclusive<DentryId> {
@@ -108,16 +108,22 @@ impl UnleasedDentries {
         self.dentries.insert(id, new);
     }
 
-    pub fn get(&self, id: DentryId) -> Option<&Unleased> {
+    pub(crate) fn get(&self, id: DentryId) -> Option<&Unleased> {
         self.dentries.get(&id)
     }
 
-    pub fn in_directory(&self, directory: InodeId) -> impl Iterator<Item = (DentryId, &Unleased)> {
+    pub(crate) fn in_directory(
+        &self,
+        directory: InodeId,
+    ) -> impl Iterator<Item = (DentryId, &Unleased)> {
         self.dentries.range(DentryId::all_in(directory)).map(|(id, dentry)| (*id, dentry))
     }
 
     /// The names under which a call in progress may have found the inode.
-    pub fn of_inode(&self, ino: InodeId) -> impl DoubleEndedIterator<Item = (DentryId, &Unleased)> {
+    pub(crate) fn of_inode(
+        &self,
+        ino: InodeId,
+    ) -> impl DoubleEndedIterator<Item = (DentryId, &Unleased)> {
         let ids = self.by_inode.range((ino, DentryId::MIN)..=(ino, DentryId::MAX));
         ids.map(|(_, id)| (*id, &self.dentries[id])).filter(|(_, it)| !it.is_replaced)
     }
@@ -127,7 +133,7 @@ impl UnleasedDentries {
     }
 
     /// The directory's next guarded dentry that the kernel may use, and when it expires.
-    pub fn next_guarded(
+    pub(crate) fn next_guarded(
         &self,
         now: Time,
         directory: InodeId,
@@ -140,7 +146,7 @@ impl UnleasedDentries {
         Some((*id, it.dentry.expiry?))
     }
 
-    pub fn has_guarded(&self) -> bool {
+    pub(crate) fn has_guarded(&self) -> bool {
         self.dentries.values().any(|it| it.is_guarded)
     }
 
@@ -150,7 +156,7 @@ impl UnleasedDentries {
 
     /// Removes the directory's expired dentries now instead of later. Returns whether it has any
     /// unleased ones.
-    pub fn hurry(&mut self, now: Time, directory: InodeId) -> bool {
+    pub(crate) fn hurry(&mut self, now: Time, directory: InodeId) -> bool {
         let mut dentries = self.dentries.range_mut(DentryId::all_in(directory)).peekable();
         let has_any = dentries.peek().is_some();
         // The others go along with the first.
@@ -164,7 +170,7 @@ impl UnleasedDentries {
     }
 
     /// Called when the name is known to have changed, so that dropping it does no harm.
-    pub fn on_changed(&mut self, now: Time, id: DentryId) {
+    pub(crate) fn on_changed(&mut self, now: Time, id: DentryId) {
         if let Some(it) = self.dentries.get_mut(&id)
             && it.dentry.expiry.is_some()
             && !it.is_replaced
@@ -203,7 +209,7 @@ impl UnleasedDentries {
 
     /// Called when a path walk has held the lock of the inode's directory, which shows that no
     /// earlier rename is still looking for it there.
-    pub fn on_walked_to(&mut self, ino: InodeId, at: Time) {
+    pub(crate) fn on_walked_to(&mut self, ino: InodeId, at: Time) {
         let over =
             self.of_inode(ino).filter(|(_, it)| it.dentry.expiry.is_none() && it.since <= at);
         Vec::from_iter(over.map(|(id, _)| id)).into_iter().for_each(|id| self.remove(id));
@@ -215,7 +221,7 @@ impl UnleasedDentries {
     }
 
     /// Whether the directory has a removal in flight that is newer than the notification `id`.
-    pub fn has_sent_after(&self, directory: InodeId, id: u64) -> bool {
+    pub(crate) fn has_sent_after(&self, directory: InodeId, id: u64) -> bool {
         self.sent.range(id..).any(|(_, dentries)| dentries[0].directory == directory)
     }
 
@@ -241,14 +247,14 @@ impl UnleasedDentries {
     }
 
     /// The latest such time among the directory's dentries that were unleased at `time`.
-    pub fn last_renewal(&self, now: Time, directory: InodeId, time: Time) -> Option<Time> {
+    pub(crate) fn last_renewal(&self, now: Time, directory: InodeId, time: Time) -> Option<Time> {
         let old = self.in_directory(directory).filter(|(_, it)| it.since <= time);
         old.filter_map(|(_, it)| self.renewed_until(now, it)).max()
     }
 
     /// Until when something other than a rename is known to delay the removal. The holder of the
     /// lock may be waiting for a guarded dentry to expire.
-    pub fn delayed_until(&self, id: DentryId) -> Time {
+    pub(crate) fn delayed_until(&self, id: DentryId) -> Time {
         let guarded = self.in_directory(id.directory).filter(|(_, it)| it.is_guarded);
         let renewed = self.renewed_until(Time::default(), &self.dentries[&id]);
         guarded.filter_map(|(_, it)| it.dentry.expiry).chain(renewed).max().unwrap_or_default()

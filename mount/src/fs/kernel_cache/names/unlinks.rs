@@ -42,7 +42,7 @@ impl Unlinks {
     }
 
     /// Whether the kernel may lower this link count again, if it is sent to `thread`.
-    pub fn is_pending(
+    pub(crate) fn is_pending(
         &mut self,
         now: Time,
         thread: u32,
@@ -73,7 +73,7 @@ impl Unlinks {
         self.lock_waits.get(&id).copied().into_iter().for_each(|file| self.finish(file));
     }
 
-    pub fn finish(&mut self, file: InodeId) {
+    pub(crate) fn finish(&mut self, file: InodeId) {
         if let Some(unlink) = self.by_file.remove(&file) {
             self.by_directory.remove(&unlink.directory);
             unlink.lock_wait.inspect(|id| _ = self.lock_waits.remove(id));

@@ -101,12 +101,12 @@ impl Listing {
 }
 
 impl Lister {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Lister { random: Random::new(seed ^ 0x6c73), listing: None, ended: 0, renamed: 0 }
     }
 
     /// Called after each operation. Continues the listing, or begins the next one.
-    pub fn step(&mut self, test: &ModelTest) {
+    pub(crate) fn step(&mut self, test: &ModelTest) {
         let entries =
             |directory: u64| test.inodes.get(&directory).and_then(|inode| inode.entries());
         let Some(mut listing) = self.listing.take() else {

@@ -26,7 +26,7 @@ use crate::node::leader::coherence::leases::{LEASE_EXPIRES_AFTER, Leases};
 use crate::node::leader::coherence::silent_holders::Need;
 
 /// No session is evicted before it has been silent for this long.
-pub const SILENCE_MIN: Duration = LEASE_EXPIRES_AFTER.saturating_mul(2);
+pub(crate) const SILENCE_MIN: Duration = LEASE_EXPIRES_AFTER.saturating_mul(2);
 /// Refusals that are further apart than this belong to different shortages.
 const REFUSAL_GAP: Duration = limits::SPACE_ASK_TIME.saturating_mul(2);
 
@@ -34,7 +34,7 @@ type Sessions = BTreeSet<SessionId>;
 
 /// The state of the nodes' memory for chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ChunkMemory {
+pub(crate) enum ChunkMemory {
     #[default]
     Ample,
     /// Nine tenths are used.
@@ -51,7 +51,7 @@ struct Refusals {
 }
 
 #[derive(Debug, Default)]
-pub struct Evictions {
+pub(crate) struct Evictions {
     /// Only the refusals that an eviction would cure.
     refusals: BTreeMap<SessionId, Refusals>,
     /// The sessions that hold what those requests need.
@@ -63,7 +63,7 @@ pub struct Evictions {
 }
 
 impl Evictions {
-    pub fn check_memory(&mut self, now: Time, namespace: &Namespace, memory: ChunkMemory) {
+    pub(crate) fn check_memory(&mut self, now: Time, namespace: &Namespace, memory: ChunkMemory) {
         let free = namespace.spare_for_new() + namespace.reserved_charge();
         let is_clogged = memory == ChunkMemory::Exhausted
             && free >= chunk_charge(limits::CHUNK_BYTES_MAX as u64);
@@ -73,7 +73,7 @@ impl Evictions {
 
     /// Handles an operation that was refused for lack of space. Returns whether evictions will make
     /// room for it, so that its client should retry.
-    pub fn on_refusal(
+    pub(crate) fn on_refusal(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,
@@ -116,7 +116,7 @@ impl Evictions {
     }
 
     /// The sessions to evict in this round.
-    pub fn take_due(
+    pub(crate) fn take_due(
         &mut self,
         io: &Io,
         namespace: &Namespace,

@@ -14,10 +14,10 @@ const VISITS_MAX: usize = 4096;
 
 /// Approximate operation counts of the most active directories.
 #[derive(Debug, Default)]
-pub struct HotDirectories(HotInodes);
+pub(crate) struct HotDirectories(HotInodes);
 
 impl HotDirectories {
-    pub fn on_op(&mut self, now: Time, op: &Op) {
+    pub(crate) fn on_op(&mut self, now: Time, op: &Op) {
         op.footprint().directories().for_each(|ino| self.0.count(now, ino));
         if let Op::Batch(batch) | Op::XattrBatch { batch, .. } = op {
             let directories = batch.steps.iter().map(|step| &step.change);
@@ -25,7 +25,7 @@ impl HotDirectories {
         }
     }
 
-    pub fn on_query(&mut self, now: Time, query: &Query) {
+    pub(crate) fn on_query(&mut self, now: Time, query: &Query) {
         if let Query::Lookup { parent: ino, .. }
         | Query::LookupFile { parent: ino, .. }
         | Query::ReadDirectory { ino, .. } = query
@@ -35,7 +35,7 @@ impl HotDirectories {
     }
 
     /// The busiest directories of the last full period.
-    pub fn report(&self, now: Time, namespace: &Namespace) -> Vec<DirectoryActivity> {
+    pub(crate) fn report(&self, now: Time, namespace: &Namespace) -> Vec<DirectoryActivity> {
         let mut visits = VISITS_MAX;
         let hot_directories = self.0.rates(now).take(limits::BUSY_DIRECTORIES_MAX);
         let live = hot_directories.filter(|(ino, _)| namespace.is_directory(*ino));

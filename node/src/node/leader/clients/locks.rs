@@ -66,7 +66,7 @@ struct Waiter {
 
 /// The queues of all inodes.
 #[derive(Debug, Default)]
-pub struct LockQueues {
+pub(crate) struct LockQueues {
     queues: BTreeMap<InodeId, Vec<Waiter>>,
     /// Index: the inodes on which each owner waits for a lock.
     by_owner: BTreeMap<LockOwner, BTreeSet<InodeId>>,
@@ -116,7 +116,7 @@ impl Waiter {
 impl LockQueues {
     /// Handles a client's request to set or release a lock. Returns whether the request must go
     /// through the log. On false, this function has already replied.
-    pub fn admit(
+    pub(crate) fn admit(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -174,7 +174,7 @@ impl LockQueues {
 
     /// Whether a query must be retried, because it tests for locks that other sessions may have
     /// granted locally.
-    pub fn delays_query(
+    pub(crate) fn delays_query(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -202,7 +202,7 @@ impl LockQueues {
     }
 
     /// Recalls the selected lock delegations on the inode. Returns whether there are any.
-    pub fn recall(
+    pub(crate) fn recall(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,
@@ -220,7 +220,7 @@ impl LockQueues {
     }
 
     /// Called when a log entry that sets or releases a lock was applied.
-    pub fn on_applied(
+    pub(crate) fn on_applied(
         &mut self,
         now: Time,
         session: SessionId,
@@ -243,18 +243,18 @@ impl LockQueues {
     }
 
     /// Called when locks of the inode have changed.
-    pub fn on_changed(&mut self, ino: InodeId) {
+    pub(crate) fn on_changed(&mut self, ino: InodeId) {
         if self.queues.contains_key(&ino) {
             self.changed.insert(ino);
         }
     }
 
     /// Whether another session waits for a lock of the inode.
-    pub fn is_wanted_by_other(&self, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn is_wanted_by_other(&self, session: SessionId, ino: InodeId) -> bool {
         self.queues.get(&ino).into_iter().flatten().any(|waiter| waiter.owner.session != session)
     }
 
-    pub fn on_session_ended(&mut self, session: SessionId) {
+    pub(crate) fn on_session_ended(&mut self, session: SessionId) {
         let inos: Vec<InodeId> = self.queues.keys().copied().collect();
         for ino in inos {
             self.retain(ino, |waiter| waiter.owner.session != session);
@@ -262,13 +262,13 @@ impl LockQueues {
     }
 
     /// Removes the owner's request for that range from the queue.
-    pub fn leave(&mut self, ino: InodeId, owner: LockOwner, range: LockRange) {
+    pub(crate) fn leave(&mut self, ino: InodeId, owner: LockOwner, range: LockRange) {
         self.retain(ino, |waiter| !waiter.is(owner, range));
     }
 
     /// Periodic work: drops waiters that stopped retrying, and releases the locks of ended
     /// sessions.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let now = io.now;
         self.recalled.retain(|_, at| now.since(*at) < limits::LOCK_WAITER_SILENCE);
         let inos: Vec<InodeId> = self.queues.keys().copied().collect();
@@ -287,7 +287,7 @@ impl LockQueues {
     }
 
     /// Notifies the waiters whose lock may be free.
-    pub fn notify_waiters(&mut self, io: &mut Io, namespace: &Namespace) {
+    pub(crate) fn notify_waiters(&mut self, io: &mut Io, namespace: &Namespace) {
         while let Some(ino) = self.changed.pop_first() {
             for owner in self.take_due(namespace, io.now, ino) {
                 let notice = Notice::LockFree { ino, kind: owner.kind, key: owner.key };
@@ -475,7 +475,7 @@ impl LockQueues {
     }
 
     /// Panics if the index or the count does not match the queues.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let mut by_owner: BTreeMap<LockOwner, BTreeSet<InodeId>> = BTreeMap::new();
         for (&ino, queue) in &self.queues {
             assert!(!queue.is_empty(), "an empty queue was not removed");

@@ -8,7 +8,7 @@ use crate::namespace::{Namespace, SessionState};
 use crate::node::io::Io;
 use crate::node::leader::coherence::leases::Leases;
 
-pub fn list(io: &Io, namespace: &Namespace, leases: &Leases) -> Vec<MountAtRisk> {
+pub(crate) fn list(io: &Io, namespace: &Namespace, leases: &Leases) -> Vec<MountAtRisk> {
     let risks = namespace.mount_risks();
     let mut buffering = namespace.writing_sessions();
     buffering.extend(namespace.store_claims().map(|(_, claimant)| claimant));

@@ -41,7 +41,7 @@ struct SessionFiles {
 
 /// The open files of all sessions.
 #[derive(Default)]
-pub struct OpenFiles {
+pub(crate) struct OpenFiles {
     /// The table is full when `by_inode` has this many entries.
     pub max: usize,
     sessions: BTreeMap<SessionId, SessionFiles>,
@@ -62,7 +62,7 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    pub fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         OpenFiles { max, ..OpenFiles::default() }
     }
 
@@ -71,19 +71,19 @@ impl OpenFiles {
     }
 
     /// Registers a session opened in this term, which has nothing to reclaim.
-    pub fn begin(&mut self, session: SessionId) {
+    pub(crate) fn begin(&mut self, session: SessionId) {
         self.sessions.entry(session).or_default().has_reclaimed = true;
     }
 
     /// Whether the session has reclaimed its open files.
-    pub fn has_reclaimed(&self, session: SessionId) -> bool {
+    pub(crate) fn has_reclaimed(&self, session: SessionId) -> bool {
         self.sessions.get(&session).is_some_and(|files| files.has_reclaimed)
     }
 
     /// Records that the session has opened the inode. Ignored if the session has closed it since.
     /// An open without a number (0) is older than any recorded close. Call [`Self::forget_close`]
     /// first if such an open is known to be newer.
-    pub fn open(&mut self, session: SessionId, ino: InodeId, sequence: u64) {
+    pub(crate) fn open(&mut self, session: SessionId, ino: InodeId, sequence: u64) {
         let overflows = self.is_full() && self.is_open_elsewhere(session, ino);
         let files = self.sessions.entry(session).or_default();
         if files.closed.get(&ino).is_some_and(|&closed| closed >= sequence) {
@@ -101,7 +101,7 @@ impl OpenFiles {
 
     /// Called when a create finds an existing file. The resulting open has no sequence number, but
     /// is newer than all closes so far.
-    pub fn forget_close(&mut self, session: SessionId, ino: InodeId) {
+    pub(crate) fn forget_close(&mut self, session: SessionId, ino: InodeId) {
         if let Some(files) = self.sessions.get_mut(&session) {
             files.closed.remove(&ino);
         }
@@ -109,7 +109,7 @@ impl OpenFiles {
 
     /// Records that the session has closed the inode. Ignored if the session has opened it again
     /// since.
-    pub fn close(&mut self, session: SessionId, ino: InodeId, sequence: u64) {
+    pub(crate) fn close(&mut self, session: SessionId, ino: InodeId, sequence: u64) {
         // After an election, a close can precede both the reclaim and the open that it cancels.
         let files = self.sessions.entry(session).or_default();
         if files.open.get(&ino).is_some_and(|&opened| opened > sequence) {
@@ -136,7 +136,7 @@ impl OpenFiles {
     ///
     /// Returns `Busy` if the table is full and an inode does not exist. A correct client has then
     /// created the inode locally and not flushed it yet, so a retry will soon succeed.
-    pub fn reclaim(
+    pub(crate) fn reclaim(
         &mut self,
         session: SessionId,
         open: &[(InodeId, u64)],
@@ -154,7 +154,7 @@ impl OpenFiles {
     }
 
     /// Called when the session has ended, which closes all its files.
-    pub fn end(&mut self, session: SessionId) {
+    pub(crate) fn end(&mut self, session: SessionId) {
         let Some(files) = self.sessions.remove(&session) else { return };
         for ino in files.open.into_keys() {
             self.by_inode.remove(&(ino, session));
@@ -166,28 +166,28 @@ impl OpenFiles {
     }
 
     /// Takes the inodes closed since the last call, up to `JUST_CLOSED_MAX`.
-    pub fn take_closed(&mut self) -> BTreeSet<InodeId> {
+    pub(crate) fn take_closed(&mut self) -> BTreeSet<InodeId> {
         std::mem::take(&mut self.just_closed)
     }
 
     /// Called when a log entry that frees these inodes was proposed.
-    pub fn begin_freeing(&mut self, inos: impl IntoIterator<Item = InodeId>) {
+    pub(crate) fn begin_freeing(&mut self, inos: impl IntoIterator<Item = InodeId>) {
         self.being_freed.extend(inos);
         self.is_freeing = true;
     }
 
     /// Called when the log entry from [`Self::begin_freeing`] was applied. Inodes that still exist
     /// were only partly freed, and need another entry.
-    pub fn end_freeing(&mut self, exists: impl Fn(InodeId) -> bool) {
+    pub(crate) fn end_freeing(&mut self, exists: impl Fn(InodeId) -> bool) {
         self.being_freed.retain(|ino| exists(*ino));
         self.is_freeing = false;
     }
 
-    pub fn is_freeing_any(&self) -> bool {
+    pub(crate) fn is_freeing_any(&self) -> bool {
         self.is_freeing
     }
 
-    pub fn is_being_freed(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_being_freed(&self, ino: InodeId) -> bool {
         self.being_freed.contains(&ino)
     }
 
@@ -196,7 +196,7 @@ impl OpenFiles {
     }
 
     /// The sessions that are recorded to have these inodes open, once per inode.
-    pub fn openers(&self, inos: RangeInclusive<InodeId>) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn openers(&self, inos: RangeInclusive<InodeId>) -> impl Iterator<Item = SessionId> {
         self.by_inode
             .range((*inos.start(), SessionId(0))..=(*inos.end(), SessionId(u64::MAX)))
             .map(|&(_, session)| session)
@@ -208,12 +208,12 @@ impl OpenFiles {
     }
 
     /// Whether any session has the inode open.
-    pub fn is_open(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_open(&self, ino: InodeId) -> bool {
         self.unrecorded.contains(&ino) || self.sessions_with(ino).next().is_some()
     }
 
     /// Whether any session has any of these inodes open.
-    pub fn is_any_open(&self, inos: RangeInclusive<InodeId>) -> bool {
+    pub(crate) fn is_any_open(&self, inos: RangeInclusive<InodeId>) -> bool {
         self.open_between(inos).next().is_some()
     }
 
@@ -227,12 +227,12 @@ impl OpenFiles {
     }
 
     /// Whether another session has the inode open, as far as that is recorded.
-    pub fn is_open_elsewhere(&self, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn is_open_elsewhere(&self, session: SessionId, ino: InodeId) -> bool {
         self.sessions_with(ino).any(|other| other != session)
     }
 
     /// Asserts that `by_inode` matches the open files of all sessions.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let mut by_inode = BTreeSet::new();
         for (&session, files) in &self.sessions {
             for &ino in files.open.keys() {

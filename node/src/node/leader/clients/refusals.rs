@@ -17,14 +17,14 @@ const WRITABLE_BYTES_MIN: u64 = 2 * limits::SLOT_BYTES;
 const FREED_BYTES_MIN: u64 = 256 << 10;
 
 #[derive(Default)]
-pub struct Refusals {
+pub(crate) struct Refusals {
     /// The time of the last refusal, and the space that was available then.
     last: Option<(Time, u64)>,
 }
 
 impl Refusals {
     /// Called when a command has finally failed with `NoSpace`.
-    pub fn on_refused(&mut self, now: Time, namespace: &Namespace, command: &Command) {
+    pub(crate) fn on_refused(&mut self, now: Time, namespace: &Namespace, command: &Command) {
         let Command::Request { op, .. } = command else { return };
         let is_ordinary_write = match op {
             // Clients send refused inline data again, in a chunk.
@@ -38,11 +38,11 @@ impl Refusals {
         }
     }
 
-    pub fn record(&mut self, now: Time, namespace: &Namespace) {
+    pub(crate) fn record(&mut self, now: Time, namespace: &Namespace) {
         self.last = Some((now, namespace.space().available));
     }
 
-    pub fn is_full(&self, now: Time, namespace: &Namespace) -> bool {
+    pub(crate) fn is_full(&self, now: Time, namespace: &Namespace) -> bool {
         let Some((refused_at, available_then)) = self.last else { return false };
         let available = namespace.space().available;
         let is_expired = now >= refused_at + REPORT_TIME && available_then >= WRITABLE_BYTES_MIN;

@@ -32,13 +32,13 @@ const VISITS_MAX: usize = 1 << 16;
 
 /// The origins of the sessions that were renewed in this term.
 #[derive(Debug, Default)]
-pub struct Roster {
+pub(crate) struct Roster {
     origins: BTreeMap<SessionId, ClientOrigin>,
 }
 
 impl Roster {
     /// Called when an existing session is renewed over `link`.
-    pub fn on_renewed(&mut self, io: &Io, link: LinkId, session: SessionId) {
+    pub(crate) fn on_renewed(&mut self, io: &Io, link: LinkId, session: SessionId) {
         let Some(address) = io.host_of(link) else { return };
         let origin = self.origins.entry(session).or_default();
         address.clone_into(&mut origin.address);
@@ -47,7 +47,7 @@ impl Roster {
 
     /// Errors: `Conflict` if the description has overtaken the session's first renewal at this
     /// leader. The client repeats it after the next one.
-    pub fn on_described(
+    pub(crate) fn on_described(
         &mut self,
         io: &Io,
         metadata: &mut MetadataStore,
@@ -66,7 +66,12 @@ impl Roster {
 
     /// Brings the log's record of a mount up to date with its description. Any other client gets a
     /// record once it holds a lock, because others may then have to wait for it.
-    pub fn log_description(&self, io: &Io, metadata: &mut MetadataStore, session: SessionId) {
+    pub(crate) fn log_description(
+        &self,
+        io: &Io,
+        metadata: &mut MetadataStore,
+        session: SessionId,
+    ) {
         let Some(origin) = self.origins.get(&session) else { return };
         let Some(description) = &origin.description else { return };
         let (namespace, report) = (&metadata.namespace, description.risk_report);
@@ -83,13 +88,13 @@ impl Roster {
         }
     }
 
-    pub fn end(&mut self, session: SessionId) {
+    pub(crate) fn end(&mut self, session: SessionId) {
         self.origins.remove(&session);
     }
 
     /// Lists the sessions other than `requester`: all of them, or those that may have locks on
     /// `ino`. An unresponsive session may have granted any under its write delegations.
-    pub fn list(
+    pub(crate) fn list(
         &self,
         io: &Io,
         namespace: &Namespace,
@@ -117,7 +122,12 @@ impl Roster {
     }
 
     /// The silent clients that others are waiting for.
-    pub fn awaited(&self, io: &Io, namespace: &Namespace, leases: &Leases) -> Vec<AwaitedClient> {
+    pub(crate) fn awaited(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        leases: &Leases,
+    ) -> Vec<AwaitedClient> {
         let clients = leases.awaited(io.now).filter_map(|(session, left)| {
             let session = self.report(io, namespace, leases, session)?;
             Some(AwaitedClient { session, left_ms: left.as_millis() as u64 })

@@ -20,7 +20,7 @@ const MARGIN_DIVISOR: u64 = 8;
 const HELD_BYTES_MIN: u64 = 256 << 10;
 
 #[derive(Default)]
-pub struct SaveSnapshots {
+pub(crate) struct SaveSnapshots {
     /// The free space when the first of the current holders was noticed.
     free_at_start: Option<u64>,
     /// Whether an operation has been refused since then.
@@ -29,7 +29,7 @@ pub struct SaveSnapshots {
 
 impl SaveSnapshots {
     /// Called when a command was refused for lack of space. Returns whether a save will give way.
-    pub fn on_refusal(
+    pub(crate) fn on_refusal(
         &mut self,
         namespace: &Namespace,
         open_files: &OpenFiles,
@@ -42,7 +42,7 @@ impl SaveSnapshots {
     }
 
     /// Called periodically. Returns whether a save is giving way.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         io: &Io,
         metadata: &mut MetadataStore,

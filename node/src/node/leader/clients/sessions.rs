@@ -22,7 +22,7 @@ use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 
 /// A client's lease renewal.
-pub struct Renewal {
+pub(crate) struct Renewal {
     pub session: SessionId,
     /// The client has received the replies to all requests below this number.
     pub answered_below: RequestNumber,
@@ -37,7 +37,7 @@ pub struct Renewal {
 /// Returns the session's delegation generation, a counter that advances whenever the leader voids
 /// all of the session's delegations. The value 0 means that this renewal does not extend the
 /// delegations, and `None` that the session does not exist. A non-caching session always gets 1.
-pub fn renew(
+pub(crate) fn renew(
     io: &Io,
     metadata: &mut MetadataStore,
     caching: &mut Caching,
@@ -86,7 +86,7 @@ pub fn renew(
 
 /// The reply to a suspended session's renewal. Evicts the session if its client cannot be told what
 /// it has lost.
-pub fn report_suspension(
+pub(crate) fn report_suspension(
     io: &Io,
     metadata: &mut MetadataStore,
     link: LinkId,
@@ -107,7 +107,7 @@ pub fn report_suspension(
 
 /// Called periodically. Expires sessions whose lease has run out, and evicts them after
 /// `limits::SESSION_EXPIRY_DELAY`. Evicts the `victims` at once.
-pub fn expire(
+pub(crate) fn expire(
     io: &Io,
     metadata: &mut MetadataStore,
     caching: &mut Caching,

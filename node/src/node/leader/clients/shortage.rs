@@ -31,7 +31,7 @@ const RELIEF_TIME: Duration = Duration::from_secs(2);
 
 /// Tracks requests that were refused for lack of space while sessions still hold reservations.
 #[derive(Debug, Default)]
-pub struct Shortage {
+pub(crate) struct Shortage {
     waits: BTreeMap<Waiter, Wait>,
     /// When the clients were last asked to return reserved space.
     asked: Option<Time>,
@@ -84,7 +84,7 @@ impl Shortage {
     /// Restarts all waits if a session with a reservation has missed a lease renewal. That session
     /// cannot return space while it is stalled, but it will soon resume or be
     /// [evictable](super::evictions).
-    pub fn wait_for_stalled(&mut self, now: Time, namespace: &Namespace, caching: &Caching) {
+    pub(crate) fn wait_for_stalled(&mut self, now: Time, namespace: &Namespace, caching: &Caching) {
         let late = limits::SESSION_RENEW_INTERVAL + SPACE_ASK_INTERVAL;
         let stalled = late..super::evictions::SILENCE_MIN;
         let mut reserving = namespace.sessions().filter(|(_, record)| record.reserved > 0);
@@ -94,7 +94,7 @@ impl Shortage {
     }
 
     /// Called for a command that succeeded.
-    pub fn on_success(&mut self, io: &Io, namespace: &Namespace, command: &Command) {
+    pub(crate) fn on_success(&mut self, io: &Io, namespace: &Namespace, command: &Command) {
         if namespace.compression_saving() > 0 && !claims_of(command).is_empty() {
             let batching = limits::REPAIR_ANNOUNCE_PER_MEMBER * io.map.members.len() as u32;
             self.savings_until = io.now + SIZE_REPORT_TIME + batching;
@@ -102,13 +102,13 @@ impl Shortage {
     }
 
     /// Called when the log releases a chunk. That may relieve a node that is stuck over its budget.
-    pub fn on_chunk_freed(&mut self, now: Time, namespace: &Namespace) {
+    pub(crate) fn on_chunk_freed(&mut self, now: Time, namespace: &Namespace) {
         if namespace.pressure() == MemoryPressure::Stuck {
             self.savings_until = now + RELIEF_TIME;
         }
     }
 
-    pub fn expects_savings(&self, now: Time) -> bool {
+    pub(crate) fn expects_savings(&self, now: Time) -> bool {
         now < self.savings_until
     }
 
@@ -116,7 +116,7 @@ impl Shortage {
     /// reserved space that they do not need. The requesting session is asked too, unless it was
     /// requesting a reservation. Returns whether the client should retry, because the sessions may
     /// still return space.
-    pub fn ask_for_reserved_space(
+    pub(crate) fn ask_for_reserved_space(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,
@@ -163,7 +163,7 @@ impl Shortage {
 
     /// Asks for unused reservations while metadata is at its limit. A change within a reservation
     /// is never refused, so they could otherwise take metadata far beyond the limit.
-    pub fn ask_at_metadata_limit(&mut self, io: &mut Io, namespace: &Namespace) {
+    pub(crate) fn ask_at_metadata_limit(&mut self, io: &mut Io, namespace: &Namespace) {
         let usage = namespace.usage();
         if usage.reserved_bytes > 0 && usage.namespace_bytes >= namespace.metadata_limit() {
             self.ask(io, namespace, SPACE_ASK_INTERVAL, None);

@@ -22,7 +22,7 @@ struct Turn {
 }
 
 #[derive(Default)]
-pub struct UploadTurns {
+pub(crate) struct UploadTurns {
     /// By the first upload of the commit.
     granted: BTreeMap<UploadId, Turn>,
     /// The sessions that wait for a turn, and when each loses its place unless it asks again.
@@ -31,7 +31,7 @@ pub struct UploadTurns {
 
 impl UploadTurns {
     /// Called when a write arrives.
-    pub fn on_commit(&mut self, write: &WriteIf) {
+    pub(crate) fn on_commit(&mut self, write: &WriteIf) {
         let first = write.chunks.first();
         if let Some(turn) = first.and_then(|first| self.granted.get_mut(&first.upload_id)) {
             turn.is_committing = true;
@@ -39,7 +39,7 @@ impl UploadTurns {
     }
 
     /// Called for a write that has had any other result than `MissingReceipts`.
-    pub fn release(&mut self, write: &WriteIf) {
+    pub(crate) fn release(&mut self, write: &WriteIf) {
         if let Some(first) = write.chunks.first() {
             self.granted.remove(&first.upload_id);
         }
@@ -47,7 +47,7 @@ impl UploadTurns {
 
     /// Whether the client of a write that lacks only receipts may upload again now. `recalled` are
     /// the sessions that have yet to answer a recall.
-    pub fn acquire(
+    pub(crate) fn acquire(
         &mut self,
         now: Time,
         namespace: &Namespace,

@@ -19,7 +19,7 @@ use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
 
 #[derive(Default)]
-pub struct Absences {
+pub(crate) struct Absences {
     /// The dead members that are not retired, and when this leader first saw them dead.
     since: BTreeMap<NodeId, Time>,
 }
@@ -31,7 +31,7 @@ fn absent(namespace: &Namespace) -> impl Iterator<Item = NodeId> {
 }
 
 impl Absences {
-    pub fn advance(&mut self, io: &Io, metadata: &mut MetadataStore, repair: &Repair) {
+    pub(crate) fn advance(&mut self, io: &Io, metadata: &mut MetadataStore, repair: &Repair) {
         let now = io.now;
         let namespace = &metadata.namespace;
         let since = |node| self.since.get(&node).copied().unwrap_or(now);
@@ -49,7 +49,7 @@ impl Absences {
 
     /// Whether capacity is missing because of members that may only be stalled. Writes that do not
     /// fit should then wait for those members to return.
-    pub fn expects_space(&self, now: Time, namespace: &Namespace) -> bool {
+    pub(crate) fn expects_space(&self, now: Time, namespace: &Namespace) -> bool {
         // A member that was declared dead since the last round is not in `since` yet, and counts as
         // recently dead.
         let is_recent =
@@ -59,7 +59,7 @@ impl Absences {
 
     /// The space reported to clients. While writes wait for stalled members, it includes their
     /// capacity; otherwise applications that check for free space would give up.
-    pub fn space(&self, now: Time, namespace: &Namespace) -> Space {
+    pub(crate) fn space(&self, now: Time, namespace: &Namespace) -> Space {
         if self.expects_space(now, namespace) {
             namespace.space_within(namespace.nominal_capacity())
         } else {
@@ -67,14 +67,14 @@ impl Absences {
         }
     }
 
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.since.values_mut().for_each(|since| *since = *since + pause);
     }
 }
 
 /// Whether retiring `node` would leave the cluster with the same capacity, or at most 90% full.
 /// Retirement is triggered by a timer, and must not make writes fail.
-pub fn has_space_without(namespace: &Namespace, node: NodeId) -> bool {
+pub(crate) fn has_space_without(namespace: &Namespace, node: NodeId) -> bool {
     let mut map = namespace.nominal_map().clone();
     map.members.retain(|member| member.id != node);
     let extra_charge = namespace

@@ -38,7 +38,7 @@ const SHUTDOWN_REQUEST_LEASE: Duration = limits::ATTEMPT_TIMEOUT.saturating_mul(
 const OVERDUE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-pub struct Departures {
+pub(crate) struct Departures {
     /// The live members that have asked to leave, and when they first did.
     signalled: BTreeMap<NodeId, Time>,
     /// The members that were told to exit. A late join request must not readmit them.
@@ -65,36 +65,36 @@ pub struct Departures {
 }
 
 impl Departures {
-    pub fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Departures { decide_after: now + REQUESTS_ARRIVE_WITHIN, ..Departures::default() }
     }
 
-    pub fn is_signalled(&self, node: NodeId) -> bool {
+    pub(crate) fn is_signalled(&self, node: NodeId) -> bool {
         self.signalled.contains_key(&node)
     }
 
-    pub fn is_released(&self, node: NodeId) -> bool {
+    pub(crate) fn is_released(&self, node: NodeId) -> bool {
         self.released.contains(&node)
     }
 
     /// Whether this draining member may vote. Otherwise the few members that stay would have to do
     /// without its vote for as long as it waits.
-    pub fn is_stalled(&self, node: NodeId) -> bool {
+    pub(crate) fn is_stalled(&self, node: NodeId) -> bool {
         self.stalled.contains(&node)
     }
 
-    pub fn request_shutdown(&mut self, io: &Io, metadata: &mut MetadataStore) {
+    pub(crate) fn request_shutdown(&mut self, io: &Io, metadata: &mut MetadataStore) {
         self.shutdown_requested_until = io.now + SHUTDOWN_REQUEST_LEASE;
         metadata.tasks.run_round_at(io.now);
     }
 
     /// The shutdown, if one has been proposed.
-    pub fn shutdown(&self, namespace: &Namespace) -> Option<Shutdown> {
+    pub(crate) fn shutdown(&self, namespace: &Namespace) -> Option<Shutdown> {
         namespace.shutdown().or(self.shutdown)
     }
 
     /// Handles a member's leave request. The reply is `Busy` until the member has been released.
-    pub fn on_leave(
+    pub(crate) fn on_leave(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -131,7 +131,7 @@ impl Departures {
     }
 
     /// Called once per round.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,

@@ -106,7 +106,7 @@ fn find_majority(
 }
 
 /// Called periodically. Skips an entry, flags diverged members or transfers leadership as needed.
-pub fn advance(io: &Io, metadata: &mut MetadataStore, members: &mut Members) {
+pub(crate) fn advance(io: &Io, metadata: &mut MetadataStore, members: &mut Members) {
     let Some(group) = &metadata.group else { return };
     let others: BTreeSet<NodeId> =
         group.configuration().voters.iter().copied().filter(|&node| node != io.id).collect();

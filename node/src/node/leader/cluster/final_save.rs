@@ -34,7 +34,7 @@ enum Absence {
 }
 
 #[derive(Default)]
-pub struct FinalSave {
+pub(crate) struct FinalSave {
     /// The saver and the step that wait for a save, which must be ordered at this log index or
     /// later.
     release: Option<(NodeId, u64)>,
@@ -51,13 +51,13 @@ pub struct FinalSave {
 
 impl FinalSave {
     /// See `Order::wanted`.
-    pub fn wanted(&self) -> u64 {
+    pub(crate) fn wanted(&self) -> u64 {
         let release = self.release.map_or(0, |(_, index)| index);
         release.max(self.shutdown.map_or(0, |(_, index)| index))
     }
 
     /// Called in each round, before [`Self::may_take`].
-    pub fn watch_skipped(&mut self, io: &Io, namespace: &Namespace, caching: &mut Caching) {
+    pub(crate) fn watch_skipped(&mut self, io: &Io, namespace: &Namespace, caching: &mut Caching) {
         self.skipped.append(&mut caching.newly_skipped);
         let leases = &mut caching.leases;
         let count = self.skipped.len();
@@ -85,7 +85,7 @@ impl FinalSave {
 
     /// Whether the saver `node`, which has handed over everything, may exit. It may after a failed
     /// or overdue save too, because the nodes that remain keep the files.
-    pub fn may_release(
+    pub(crate) fn may_release(
         &mut self,
         namespace: &Namespace,
         saves: &SavesReport,
@@ -104,7 +104,7 @@ impl FinalSave {
     }
 
     /// Whether `dfs shutdown` must fail, because it would have to wait for the operator.
-    pub fn blocks_shutdown(&self, saves: &SavesReport) -> bool {
+    pub(crate) fn blocks_shutdown(&self, saves: &SavesReport) -> bool {
         let lacks_mount = self.is_needed(saves) && self.absence == Absence::Overdue;
         lacks_mount || self.obstacle(saves).is_some()
     }
@@ -124,7 +124,7 @@ impl FinalSave {
     }
 
     /// Whether the shutdown may take this step.
-    pub fn may_take(
+    pub(crate) fn may_take(
         &mut self,
         now: Time,
         namespace: &Namespace,

@@ -30,7 +30,7 @@ const HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// Holds the first clients' requests to open a session, until the protocol level is raised.
 #[derive(Default)]
-pub struct FirstClients {
+pub(crate) struct FirstClients {
     held: BTreeMap<SessionId, (ReplyTo, Command)>,
     held_since: Time,
     /// The levels that members have reported, including members that have died since.
@@ -39,7 +39,7 @@ pub struct FirstClients {
 
 impl FirstClients {
     /// Proposes to open the session, or holds the request if the cluster is new.
-    pub fn open_session(
+    pub(crate) fn open_session(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -59,18 +59,18 @@ impl FirstClients {
         self.held.insert(session, (reply_to, command));
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.held.len()
     }
 
     /// Whether requests to open a session are being held. No node may join meanwhile: a steady
     /// stream of new members would delay the raise again and again.
-    pub fn are_held(&self) -> bool {
+    pub(crate) fn are_held(&self) -> bool {
         !self.held.is_empty()
     }
 
     /// Called periodically. Raises the level for the held clients, and then opens their sessions.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -119,19 +119,19 @@ impl FirstClients {
     }
 
     /// Extends the `HOLD_MAX` timeout by the time for which this process was paused.
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.held_since = self.held_since + pause;
     }
 
     /// Removes and returns the held requests, at the end of the term.
-    pub fn take_waiting(&mut self) -> impl Iterator<Item = ReplyTo> {
+    pub(crate) fn take_waiting(&mut self) -> impl Iterator<Item = ReplyTo> {
         std::mem::take(&mut self.held).into_values().map(|(reply_to, _)| reply_to)
     }
 }
 
 /// Called periodically. Raises the level if all live members support a higher level, and no dead
 /// member is still needed as a voter or for its replicas.
-pub fn raise_when_stable(
+pub(crate) fn raise_when_stable(
     io: &Io,
     metadata: &mut MetadataStore,
     members: &mut Members,

@@ -49,7 +49,7 @@ const ADDRESS_CHECKS_MAX: usize = 64;
 
 /// The status that a node reports in every heartbeat response.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Load {
+pub(crate) struct Load {
     /// Bytes of the chunks that the node stores.
     pub stored: u64,
     /// Number of these chunks.
@@ -69,7 +69,7 @@ pub struct Load {
 
 /// The heartbeat state of one member.
 #[derive(Clone, Copy, Debug)]
-pub struct Contact {
+pub(crate) struct Contact {
     /// When the last message from the member arrived. Until the first message, this holds the time
     /// at which this node began to lead, so that each member has time to answer a new leader.
     last_contact: Time,
@@ -88,7 +88,7 @@ pub struct Contact {
 
 /// The leader's state for all other members.
 #[derive(Default)]
-pub struct Members {
+pub(crate) struct Members {
     contacts: BTreeMap<NodeId, Contact>,
     /// The previous leader and the time of its last message, so that its silence before this term
     /// counts too.
@@ -184,36 +184,36 @@ fn tiebreak_of(member: &Member) -> u64 {
 
 /// Observations.
 impl Members {
-    pub fn new(predecessor: Option<(NodeId, Time)>) -> Self {
+    pub(crate) fn new(predecessor: Option<(NodeId, Time)>) -> Self {
         Members { predecessor, ..Members::default() }
     }
 
     /// The wall clocks of all responding members.
-    pub fn wall_clocks(&self) -> impl Iterator<Item = WallClock> {
+    pub(crate) fn wall_clocks(&self) -> impl Iterator<Item = WallClock> {
         let answering = self.contacts.values().filter(|contact| contact.alive_at.is_some());
         answering.filter_map(|contact| contact.load.wall)
     }
 
-    pub fn contact(&self, node: NodeId) -> Option<&Contact> {
+    pub(crate) fn contact(&self, node: NodeId) -> Option<&Contact> {
         self.contacts.get(&node)
     }
 
     /// Called for every message from the node, because any message shows that it is alive.
-    pub fn on_message(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn on_message(&mut self, now: Time, node: NodeId) {
         if let Some(contact) = self.contacts.get_mut(&node) {
             contact.last_contact = now;
         }
     }
 
     /// Called when the node has answered the heartbeat that was sent at `sent`.
-    pub fn on_pong(&mut self, now: Time, sent: Time, node: NodeId, load: Load) {
+    pub(crate) fn on_pong(&mut self, now: Time, sent: Time, node: NodeId, load: Load) {
         if let Some(contact) = self.contacts.get_mut(&node) {
             (contact.last_contact, contact.load, contact.is_pinging) = (now, load, false);
             contact.alive_at = Some(sent);
         }
     }
 
-    pub fn on_ping_failed(&mut self, node: NodeId) {
+    pub(crate) fn on_ping_failed(&mut self, node: NodeId) {
         if let Some(contact) = self.contacts.get_mut(&node) {
             contact.is_pinging = false;
         }
@@ -221,45 +221,45 @@ impl Members {
 
     /// Called when another incarnation responds at the node's address, which proves that the node
     /// is dead. Returns whether that is new information.
-    pub fn on_proof_of_death(&mut self, node: NodeId) -> bool {
+    pub(crate) fn on_proof_of_death(&mut self, node: NodeId) -> bool {
         self.proven_dead.insert(node)
     }
 
     /// Called when the node itself responds at its address. If a different node responded there
     /// earlier, the host name temporarily resolved to the wrong machine.
-    pub fn on_proof_of_life(&mut self, node: NodeId) {
+    pub(crate) fn on_proof_of_life(&mut self, node: NodeId) {
         self.proven_dead.remove(&node);
     }
 
     /// Whether another incarnation has answered at the node's address.
-    pub fn is_proven_dead(&self, node: NodeId) -> bool {
+    pub(crate) fn is_proven_dead(&self, node: NodeId) -> bool {
         self.proven_dead.contains(&node)
     }
 
     /// Called when probes have shown that the node is slow.
-    pub fn on_slow(&mut self, io: &Io, node: NodeId) {
+    pub(crate) fn on_slow(&mut self, io: &Io, node: NodeId) {
         if io.map.is_live(node) && self.slow.insert(node, io.now).is_none() {
             tracing::warn!(%node, "a node transfers data slowly or not at all");
         }
     }
 
-    pub fn slow_nodes(&self, io: &Io) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn slow_nodes(&self, io: &Io) -> impl Iterator<Item = NodeId> {
         self.slow.keys().copied().filter(|node| io.map.is_live(*node))
     }
 
     /// Registers an address check. Returns false if a check is already running for this node, or if
     /// too many checks are running.
-    pub fn begin_address_check(&mut self, node: NodeId) -> bool {
+    pub(crate) fn begin_address_check(&mut self, node: NodeId) -> bool {
         self.address_checks.len() < ADDRESS_CHECKS_MAX && self.address_checks.insert(node)
     }
 
-    pub fn end_address_check(&mut self, node: NodeId) {
+    pub(crate) fn end_address_check(&mut self, node: NodeId) {
         self.address_checks.remove(&node);
     }
 
     /// Called after this process was paused. The other nodes only seemed silent, so all timeouts
     /// start again.
-    pub fn restart_timeouts(&mut self, now: Time) {
+    pub(crate) fn restart_timeouts(&mut self, now: Time) {
         for contact in self.contacts.values_mut() {
             contact.last_contact = now;
         }
@@ -272,7 +272,7 @@ impl Members {
     /// The latest namespace report of each responsive member that matches `wanted`, or `None` if it
     /// has not replied to this leader yet. Uses heartbeats instead of the cluster map, which cannot
     /// change during a halt.
-    pub fn namespace_reports(
+    pub(crate) fn namespace_reports(
         &self,
         now: Time,
         wanted: impl Fn(NodeId) -> bool,
@@ -285,12 +285,12 @@ impl Members {
     }
 
     /// Whether a member was declared dead so recently that it may return with its state intact.
-    pub fn may_return(&self, now: Time) -> bool {
+    pub(crate) fn may_return(&self, now: Time) -> bool {
         self.dead_since.values().any(|since| now.since(*since) < RETURNS_WITHIN)
     }
 
     /// Bytes of chunks on a node, as far as the leader knows.
-    pub fn stored_on(&self, io: &Io, storage: &Storage, node: NodeId) -> u64 {
+    pub(crate) fn stored_on(&self, io: &Io, storage: &Storage, node: NodeId) -> u64 {
         if node == io.id {
             return storage.chunks.usage().stored;
         }
@@ -298,7 +298,7 @@ impl Members {
     }
 
     /// How full the nodes are, including uploads that are not committed.
-    pub fn chunk_memory(
+    pub(crate) fn chunk_memory(
         &self,
         io: &Io,
         metadata: &MetadataStore,
@@ -319,7 +319,7 @@ impl Members {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.contacts.len() <= limits::NODES_MAX);
     }
 }
@@ -328,7 +328,7 @@ impl Members {
 impl Members {
     /// Called periodically. Sends heartbeats, and declares members dead that have been silent for
     /// too long.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -473,7 +473,7 @@ impl Members {
     /// Called periodically. Proposes a Raft configuration change if one is needed. `formed_index`
     /// is the entry that completed cluster formation; members that lack this entry may not vote
     /// yet.
-    pub fn propose_voters(
+    pub(crate) fn propose_voters(
         &mut self,
         io: &Io,
         metadata: &mut MetadataStore,

@@ -28,7 +28,7 @@ use crate::node::replication::tasks::LeaderTask;
 const PROBATION: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub struct Saves {
+pub(crate) struct Saves {
     /// The latest report of each live member, or `None` if it is known not to be a saver.
     reports: BTreeMap<NodeId, Option<SaverReport>>,
     pub final_save: FinalSave,
@@ -42,7 +42,7 @@ pub struct Saves {
 }
 
 /// Whether this leader has just formed a cluster, and has yet to record the `founding` savers.
-pub fn is_founding(namespace: &Namespace, founding: &BTreeSet<Address>) -> bool {
+pub(crate) fn is_founding(namespace: &Namespace, founding: &BTreeSet<Address>) -> bool {
     !founding.is_empty()
         && namespace.saves().version == 0
         && namespace.map().members.len() <= 1
@@ -82,7 +82,7 @@ fn is_failing(report: &SaverReport) -> bool {
 
 impl Saves {
     /// Records a member's report, and returns its order.
-    pub fn on_report(
+    pub(crate) fn on_report(
         &mut self,
         namespace: &Namespace,
         now: Time,
@@ -121,24 +121,24 @@ impl Saves {
     }
 
     /// Has the changes up to this log index saved now.
-    pub fn request_save(&mut self, index: u64) {
+    pub(crate) fn request_save(&mut self, index: u64) {
         self.requested = self.requested.max(index);
     }
 
     /// Records that a member runs without `--saves`.
-    pub fn on_no_saver(&mut self, node: NodeId) {
+    pub(crate) fn on_no_saver(&mut self, node: NodeId) {
         self.reports.insert(node, None);
     }
 
     /// Whether ordinary clients must wait for a restore.
-    pub fn refuses_clients(&self, namespace: &Namespace) -> bool {
+    pub(crate) fn refuses_clients(&self, namespace: &Namespace) -> bool {
         let state = namespace.saves();
         let is_closing = state.version == 0 && self.savers(namespace.map()).next().is_some();
         state.is_closed || is_closing
     }
 
     /// Called periodically. Brings the replicated state up to date with the reports.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -348,18 +348,18 @@ impl Saves {
     }
 
     /// The running member that is in charge of saving.
-    pub fn saver(&self, namespace: &Namespace) -> Option<NodeId> {
+    pub(crate) fn saver(&self, namespace: &Namespace) -> Option<NodeId> {
         let [address] = &namespace.saves().savers[..] else { return None };
         Some(member_at(namespace.map(), address)?.id)
     }
 
     /// Whether a member that has handed over everything may exit.
-    pub fn may_release(&mut self, namespace: &Namespace, node: NodeId) -> bool {
+    pub(crate) fn may_release(&mut self, namespace: &Namespace, node: NodeId) -> bool {
         let saves = self.status(namespace).filter(|_| self.saver(namespace) == Some(node));
         saves.is_none_or(|saves| self.final_save.may_release(namespace, &saves, node))
     }
 
-    pub fn may_take(&mut self, io: &Io, namespace: &Namespace, next: Shutdown) -> bool {
+    pub(crate) fn may_take(&mut self, io: &Io, namespace: &Namespace, next: Shutdown) -> bool {
         let saves = self.status(namespace);
         saves.is_none_or(|saves| self.final_save.may_take(io.now, namespace, &saves, next))
             && (next.step == ShutdownStep::Closed || !self.awaits_copy(namespace))
@@ -378,12 +378,12 @@ impl Saves {
     }
 
     /// Whether a shutdown would have to wait for someone to fix the saves.
-    pub fn blocks_shutdown(&self, namespace: &Namespace) -> bool {
+    pub(crate) fn blocks_shutdown(&self, namespace: &Namespace) -> bool {
         self.status(namespace).is_some_and(|saves| self.final_save.blocks_shutdown(&saves))
     }
 
     /// The status, if the cluster has a saver. Other nodes than the leader use `Saves::default()`.
-    pub fn status(&self, namespace: &Namespace) -> Option<SavesReport> {
+    pub(crate) fn status(&self, namespace: &Namespace) -> Option<SavesReport> {
         let (map, state) = (namespace.map(), namespace.saves());
         let report_of = |address| self.report_of(map, address);
         // Among several, name one that holds up the restore.

@@ -13,7 +13,7 @@ use crate::node::replication::tasks::LeaderTask;
 
 /// Gives a new cluster its level, its ID, its first member and its metadata limits, one command at
 /// a time.
-pub fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &Formation) {
+pub(crate) fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &Formation) {
     // The ID is 0 until `CreateCluster` is applied.
     if io.map.cluster.0 == 0 || metadata.namespace.map().cluster.0 == 0 {
         let (replicas, awaited) = match &io.config.start {

@@ -30,7 +30,7 @@ use crate::raft::Configuration;
 
 /// The planner's view of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemberStatus<'a> {
+pub(crate) struct MemberStatus<'a> {
     pub node: NodeId,
     /// Its fault zone. A node with an empty zone counts as being in a zone of its own.
     pub zone: &'a str,
@@ -72,7 +72,7 @@ pub struct MemberStatus<'a> {
 
 /// The target size of the Raft group.
 #[derive(Clone, Copy, Debug)]
-pub struct TargetSize {
+pub(crate) struct TargetSize {
     /// The number of voters is never raised above this. If the limit is three, a group of five
     /// voters is reduced to three.
     pub voters: usize,
@@ -93,7 +93,7 @@ pub struct TargetSize {
 ///   tolerates the failure of one of the remaining three.
 /// - A healthy voter is replaced only by a standby from a zone with fewer voters.
 /// - The last remaining node becomes the only voter.
-pub fn plan_configuration(
+pub(crate) fn plan_configuration(
     me: NodeId,
     current: &Configuration,
     members: &[MemberStatus],

@@ -43,7 +43,7 @@ const LONG_PATHS_MAX: usize = 32;
 
 /// An operation that has arrived but has not been applied yet.
 #[derive(Debug)]
-pub struct PendingOp {
+pub(crate) struct PendingOp {
     pub reply_to: ReplyTo,
     /// The command to propose. `None` once the operation is in the log.
     pub command: Option<Command>,
@@ -67,7 +67,7 @@ pub struct PendingOp {
 
 impl PendingOp {
     /// The requested operation; `None` after it was proposed.
-    pub fn requested(&self) -> Option<&Op> {
+    pub(crate) fn requested(&self) -> Option<&Op> {
         match &self.command {
             Some(Command::Request { op, .. }) => Some(op),
             _ => None,
@@ -75,7 +75,7 @@ impl PendingOp {
     }
 
     /// Whether it has had to wait for a recall of the directory, or of one of its entries.
-    pub fn has_recalled(&self, directory: InodeId) -> bool {
+    pub(crate) fn has_recalled(&self, directory: InodeId) -> bool {
         self.invalidated.iter().any(|(_, item)| {
             let (Recall::Inode { ino, .. } | Recall::Name { directory: ino, .. }) = *item;
             ino == directory
@@ -86,7 +86,7 @@ impl PendingOp {
 /// A query that waits for other sessions to commit their writes: either a `Sync`, or a query about
 /// an inode that is write-delegated to another session.
 #[derive(Debug)]
-pub struct BlockedRead {
+pub(crate) struct BlockedRead {
     pub reply_to: ReplyTo,
     pub session: SessionId,
     pub query: Query,
@@ -96,7 +96,7 @@ pub struct BlockedRead {
 
 /// Pending operations and blocked reads, indexed by the reason they wait.
 #[derive(Debug, Default)]
-pub struct AdmissionQueue {
+pub(crate) struct AdmissionQueue {
     pub recalls: Recalls,
     pub holds: Holds,
     ops: BTreeMap<OpId, PendingOp>,
@@ -129,13 +129,13 @@ pub struct AdmissionQueue {
 /// Operations.
 impl AdmissionQueue {
     /// Number of blocked reads and pending operations, including those in the log.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ops.len() + self.blocked_reads.len()
     }
 
     /// Whether the session may queue an operation of `length` bytes, given a total budget of
     /// `bytes_max`. Visits at most `limits::SESSION_WINDOW` operations.
-    pub fn admits(&self, session: SessionId, length: usize, bytes_max: usize) -> bool {
+    pub(crate) fn admits(&self, session: SessionId, length: usize, bytes_max: usize) -> bool {
         let session_ops =
             self.ops.range(OpId::all_of(session)).take(limits::SESSION_WINDOW as usize);
         let (session_count, session_bytes) =
@@ -145,17 +145,17 @@ impl AdmissionQueue {
         has_space && is_within_share(self.ops.len(), session_count)
     }
 
-    pub fn op(&mut self, id: OpId) -> Option<&mut PendingOp> {
+    pub(crate) fn op(&mut self, id: OpId) -> Option<&mut PendingOp> {
         self.ops.get_mut(&id)
     }
 
-    pub fn get(&self, id: OpId) -> Option<&PendingOp> {
+    pub(crate) fn get(&self, id: OpId) -> Option<&PendingOp> {
         self.ops.get(&id)
     }
 
     /// Replaces the inodes in a request for write delegations. Returns false if all are the
     /// placeholder `InodeId(0)`.
-    pub fn replace_acquired(&mut self, id: OpId, wanted: Vec<InodeId>) -> bool {
+    pub(crate) fn replace_acquired(&mut self, id: OpId, wanted: Vec<InodeId>) -> bool {
         let is_any_left = wanted.iter().any(|ino| *ino != InodeId(0));
         if let Some(PendingOp { command: Some(Command::Request { op, .. }), .. }) =
             self.ops.get_mut(&id)
@@ -168,7 +168,7 @@ impl AdmissionQueue {
 
     /// Queues an operation for each of its directory entries. `length` is the command's encoded
     /// size.
-    pub fn add_op(
+    pub(crate) fn add_op(
         &mut self,
         id: OpId,
         reply_to: ReplyTo,
@@ -198,7 +198,7 @@ impl AdmissionQueue {
     }
 
     /// Takes the command of an operation that is being proposed.
-    pub fn take_command(&mut self, id: OpId) -> Option<Command> {
+    pub(crate) fn take_command(&mut self, id: OpId) -> Option<Command> {
         let op = self.ops.get_mut(&id)?;
         self.bytes -= std::mem::take(&mut op.length);
         op.command.take()
@@ -206,39 +206,39 @@ impl AdmissionQueue {
 
     /// Restores the command of a proposed operation that needs more log entries. Does nothing if
     /// the operation was removed or already has its command.
-    pub fn put_back(&mut self, id: OpId, reply_to: Option<ReplyTo>, command: &Command) {
+    pub(crate) fn put_back(&mut self, id: OpId, reply_to: Option<ReplyTo>, command: &Command) {
         let Some(op) = self.ops.get_mut(&id).filter(|op| op.command.is_none()) else { return };
         op.command = Some(command.clone());
         op.reply_to = reply_to.unwrap_or(op.reply_to);
     }
 
-    pub fn make_ready(&mut self, ids: impl IntoIterator<Item = OpId>) {
+    pub(crate) fn make_ready(&mut self, ids: impl IntoIterator<Item = OpId>) {
         self.ready.extend(ids.into_iter().map(Waiter::Op));
     }
 
     /// Whether the operation heads the queues of all its directory entries.
-    pub fn is_first_for_entries(&self, id: OpId) -> bool {
+    pub(crate) fn is_first_for_entries(&self, id: OpId) -> bool {
         let Some(op) = self.ops.get(&id) else { return false };
         op.names.iter().all(|name| self.names.get(name).and_then(VecDeque::front) == Some(&id))
     }
 
     /// Blocks an operation with this lock set for a reader's hold, unless it has waited for one
     /// before. Returns whether it is blocked.
-    pub fn waits_for_hold(&mut self, now: Time, id: OpId, lock_set: &LockSet) -> bool {
+    pub(crate) fn waits_for_hold(&mut self, now: Time, id: OpId, lock_set: &LockSet) -> bool {
         let Some(op) = self.ops.get_mut(&id).filter(|op| !op.was_delayed) else { return false };
         op.was_delayed = self.holds.delay(now, id, &lock_set.acquires);
         op.was_delayed
     }
 
     /// Makes the operations ready whose hold has ended.
-    pub fn end_holds(&mut self, now: Time) {
+    pub(crate) fn end_holds(&mut self, now: Time) {
         while let Some(id) = self.holds.pop_due(now) {
             self.ready.push_back(Waiter::Op(id));
         }
     }
 
     /// Records the operation's lock set, which blocks new delegations on the inodes it changes.
-    pub fn set_lock_set(&mut self, id: OpId, lock_set: LockSet) {
+    pub(crate) fn set_lock_set(&mut self, id: OpId, lock_set: LockSet) {
         // The other requests for a claim stop waiting for this session.
         if let Some(ino) = lock_set.claims {
             self.make_ready(self.claim_requests(ino));
@@ -255,7 +255,7 @@ impl AdmissionQueue {
 
     /// Removes an operation that was applied or never will be. Operations that waited for it become
     /// ready.
-    pub fn remove_op(&mut self, id: OpId) -> Option<PendingOp> {
+    pub(crate) fn remove_op(&mut self, id: OpId) -> Option<PendingOp> {
         let op = self.ops.remove(&id)?;
         self.bytes -= op.length;
         for name in &op.names {
@@ -285,7 +285,11 @@ impl AdmissionQueue {
     /// Removes the session's unproposed operations below `answered_below`. The client has abandoned
     /// them and the namespace would reject them, so they must not occupy the queue until their
     /// recalls finish.
-    pub fn remove_abandoned_ops(&mut self, session: SessionId, answered_below: RequestNumber) {
+    pub(crate) fn remove_abandoned_ops(
+        &mut self,
+        session: SessionId,
+        answered_below: RequestNumber,
+    ) {
         let numbers = OpId::new(session, RequestNumber(0))..OpId::new(session, answered_below);
         let waiting = self.ops.range(numbers).filter(|(_, op)| op.command.is_some());
         let abandoned: Vec<OpId> = waiting.map(|(id, _)| *id).collect();
@@ -298,7 +302,7 @@ impl AdmissionQueue {
     }
 
     /// Removes a canceled operation that is not in the log.
-    pub fn cancel(&mut self, id: OpId) {
+    pub(crate) fn cancel(&mut self, id: OpId) {
         self.recalls.forget_waiter(id);
         self.remove_op(id);
     }
@@ -317,23 +321,23 @@ impl AdmissionQueue {
     }
 
     /// Whether a pending operation changes the inode.
-    pub fn is_changing(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_changing(&self, ino: InodeId) -> bool {
         self.changing.contains_key(&ino)
     }
 
     /// Whether a pending operation of another session changes the inode.
-    pub fn is_changed_by_other(&self, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn is_changed_by_other(&self, session: SessionId, ino: InodeId) -> bool {
         self.changing.get(&ino).into_iter().flatten().any(|(other, _)| *other != session)
     }
 
     /// Whether a pending operation changes more of the directory than its entries.
-    pub fn is_changing_itself(&self, directory: InodeId) -> bool {
+    pub(crate) fn is_changing_itself(&self, directory: InodeId) -> bool {
         let mut changes = self.changing.get(&directory).into_iter().flatten();
         changes.any(|(_, kept)| !kept.contains(Delegation::SEARCH))
     }
 
     /// The pending requests for a store claim on the file.
-    pub fn claim_requests(&self, ino: InodeId) -> Vec<OpId> {
+    pub(crate) fn claim_requests(&self, ino: InodeId) -> Vec<OpId> {
         let claims = self.changes_to(ino).filter(|(_, lock_set)| lock_set.claims == Some(ino));
         claims.map(|(id, _)| id).collect()
     }
@@ -347,7 +351,7 @@ impl AdmissionQueue {
     }
 
     /// Whether the operation requests write delegations.
-    pub fn acquires(&self, id: OpId) -> bool {
+    pub(crate) fn acquires(&self, id: OpId) -> bool {
         let lock_set = self.ops.get(&id).and_then(|op| op.lock_set.as_ref());
         lock_set.is_some_and(|lock_set| !lock_set.acquires.is_empty())
     }
@@ -355,7 +359,7 @@ impl AdmissionQueue {
     /// Removes and returns other sessions' unproposed requests for write delegations on the inodes
     /// that the operation changes. Waiting for such a request could deadlock: its recall may need a
     /// client's kernel to invalidate the inode, while that kernel is waiting for this operation.
-    pub fn take_conflicting_acquires(&mut self, id: OpId) -> Vec<PendingOp> {
+    pub(crate) fn take_conflicting_acquires(&mut self, id: OpId) -> Vec<PendingOp> {
         let Some(lock_set) = self.ops.get(&id).and_then(|op| op.lock_set.as_ref()) else {
             return Vec::new();
         };
@@ -372,7 +376,7 @@ impl AdmissionQueue {
     /// Blocks the operation if it changes an inode that is about to be write-delegated to another
     /// session. Returns whether the operation is blocked. Blocking discards the lock set, because
     /// the other session may change which inodes the directory entries refer to.
-    pub fn waits_for_acquire(&mut self, id: OpId) -> bool {
+    pub(crate) fn waits_for_acquire(&mut self, id: OpId) -> bool {
         let Some(lock_set) = self.ops.get(&id).and_then(|op| op.lock_set.as_ref()) else {
             return false;
         };
@@ -394,7 +398,7 @@ impl AdmissionQueue {
 
     /// Clears the queue at the end of the term. Returns the requests that are not in the log; the
     /// `MetadataStore` tracks the others.
-    pub fn take_waiting(&mut self) -> Vec<ReplyTo> {
+    pub(crate) fn take_waiting(&mut self) -> Vec<ReplyTo> {
         let ops = self.ops.values().filter(|op| op.command.is_some()).map(|op| op.reply_to);
         let waiting = ops.chain(self.blocked_reads.values().map(|read| read.reply_to)).collect();
         *self = AdmissionQueue::default();
@@ -402,7 +406,7 @@ impl AdmissionQueue {
     }
 
     /// The next operation or read that may be able to continue.
-    pub fn next_ready(&mut self) -> Option<Waiter> {
+    pub(crate) fn next_ready(&mut self) -> Option<Waiter> {
         self.ready.pop_front()
     }
 }
@@ -410,7 +414,7 @@ impl AdmissionQueue {
 /// Blocked reads.
 impl AdmissionQueue {
     /// Whether there is space to queue this read.
-    pub fn admits_read(&self, session: SessionId, query: &Query) -> bool {
+    pub(crate) fn admits_read(&self, session: SessionId, query: &Query) -> bool {
         let session_count = self.reads_by_session.get(&session).copied().unwrap_or_default();
         let bytes = |name: &Name| size_of::<Name>() + name.as_bytes().len();
         let is_long = matches!(query, Query::Resolve { path } | Query::Find(path)
@@ -419,7 +423,7 @@ impl AdmissionQueue {
         has_space && is_within_share(self.blocked_reads.len(), session_count)
     }
 
-    pub fn add_blocked_read(&mut self, read: BlockedRead) -> Waiter {
+    pub(crate) fn add_blocked_read(&mut self, read: BlockedRead) -> Waiter {
         let number = self.recalls.next_number();
         *self.reads_by_session.entry(read.session).or_default() += 1;
         let is_non_evicting = read.if_delegated != IfDelegated::Revoke;
@@ -427,7 +431,7 @@ impl AdmissionQueue {
         if is_non_evicting { Waiter::NonEvictingRead(number) } else { Waiter::Read(number) }
     }
 
-    pub fn take_blocked_read(&mut self, number: u64) -> Option<BlockedRead> {
+    pub(crate) fn take_blocked_read(&mut self, number: u64) -> Option<BlockedRead> {
         let read = self.blocked_reads.remove(&number)?;
         decrement(&mut self.reads_by_session, &read.session, 1);
         Some(read)
@@ -435,7 +439,7 @@ impl AdmissionQueue {
 
     /// Removes and returns the reads that have exceeded the operation timeout. Their clients have
     /// since retried or given up.
-    pub fn take_expired_reads(&mut self, now: Time) -> Vec<BlockedRead> {
+    pub(crate) fn take_expired_reads(&mut self, now: Time) -> Vec<BlockedRead> {
         // Reads are numbered in arrival order, so the expired reads come first.
         let mut expired = Vec::new();
         while let Some((&first, _)) = self
@@ -453,12 +457,12 @@ impl AdmissionQueue {
 impl AdmissionQueue {
     /// Records which sessions have yet to reclaim their delegations; operations may have to wait
     /// for them. Called once the new leader has applied the log entries of earlier terms.
-    pub fn expect_reclaims(&mut self, missing: PendingReclaims) {
+    pub(crate) fn expect_reclaims(&mut self, missing: PendingReclaims) {
         self.pending_reclaims = missing;
     }
 
     /// Called when the session has reclaimed or lost its delegations.
-    pub fn on_reclaimed(&mut self, session: SessionId) {
+    pub(crate) fn on_reclaimed(&mut self, session: SessionId) {
         if !self.pending_reclaims.remove(session) {
             return;
         }
@@ -469,13 +473,13 @@ impl AdmissionQueue {
     }
 
     /// Sessions from earlier terms that have not reclaimed yet.
-    pub fn unreclaimed(&self) -> Vec<SessionId> {
+    pub(crate) fn unreclaimed(&self) -> Vec<SessionId> {
         self.pending_reclaims.sessions().collect()
     }
 
     /// Blocks the operation if another session may hold unreclaimed delegations on the inodes it
     /// changes. Returns whether it is blocked.
-    pub fn waits_for_reclaims(&mut self, id: OpId) -> bool {
+    pub(crate) fn waits_for_reclaims(&mut self, id: OpId) -> bool {
         let Some(op) = self.ops.get_mut(&id) else { return false };
         let changes = op.lock_set.iter().flat_map(|lock_set| &lock_set.changes);
         let awaited = self.pending_reclaims.awaited(id.session, changes.map(|(ino, _)| *ino));
@@ -486,12 +490,12 @@ impl AdmissionQueue {
     }
 
     /// Makes an operation wait until the log of earlier terms is applied.
-    pub fn wait_for_log(&mut self, id: OpId) {
+    pub(crate) fn wait_for_log(&mut self, id: OpId) {
         self.waiting_for_log.insert(id);
     }
 
     /// Called when the log of earlier terms is applied.
-    pub fn on_log_applied(&mut self) {
+    pub(crate) fn on_log_applied(&mut self) {
         self.ready.extend(std::mem::take(&mut self.waiting_for_log).into_iter().map(Waiter::Op));
     }
 }
@@ -502,7 +506,7 @@ impl AdmissionQueue {
     /// immediately. Operations and `Sync` queries wake only after their last recall. `Sync` relies
     /// on that, and reevaluating an operation is expensive, because thousands of sessions may cache
     /// a directory.
-    pub fn finish_recall(&mut self, number: u64) -> Option<PendingRecall> {
+    pub(crate) fn finish_recall(&mut self, number: u64) -> Option<PendingRecall> {
         let recall = self.recalls.finish(number)?;
         for waiter in &recall.waiters {
             if let Waiter::Op(id) = waiter
@@ -524,7 +528,7 @@ impl AdmissionQueue {
     }
 
     /// Reevaluates the session's requests that wait for this recall, other than forks and syncs.
-    pub fn stop_waiting(&mut self, session: SessionId, item: (SessionId, Recall)) {
+    pub(crate) fn stop_waiting(&mut self, session: SessionId, item: (SessionId, Recall)) {
         let Some(number) = self.recalls.number_of(&item) else { return };
         let waiters = self.recalls.take_waiters(number, |waiter| match waiter {
             Waiter::Op(id) => id.session == session,
@@ -538,13 +542,13 @@ impl AdmissionQueue {
     }
 
     /// Returns the sessions that should now be told of progress on a recall.
-    pub fn take_progress(&mut self, now: Time) -> BTreeSet<SessionId> {
+    pub(crate) fn take_progress(&mut self, now: Time) -> BTreeSet<SessionId> {
         let waiters = self.recalls.take_progress(now);
         self.sessions_behind(&waiters)
     }
 
     /// The sessions of these waiters, and of the operations that are queued behind them.
-    pub fn sessions_behind(&self, waiters: &BTreeSet<Waiter>) -> BTreeSet<SessionId> {
+    pub(crate) fn sessions_behind(&self, waiters: &BTreeSet<Waiter>) -> BTreeSet<SessionId> {
         let mut sessions = BTreeSet::new();
         for &waiter in waiters {
             match waiter {
@@ -566,7 +570,12 @@ impl AdmissionQueue {
 
     /// Removes the requests that arrived `until` then and wait for this recall from a silent
     /// session. The caller refuses them, and the clients that still need an answer retry.
-    pub fn take_stalled_waiters(&mut self, now: Time, number: u64, until: Time) -> Vec<ReplyTo> {
+    pub(crate) fn take_stalled_waiters(
+        &mut self,
+        now: Time,
+        number: u64,
+        until: Time,
+    ) -> Vec<ReplyTo> {
         let unanswered = |waiter: &Waiter| match waiter {
             Waiter::Op(id) => {
                 self.ops.get(id).filter(|it| it.command.is_some()).map(|it| it.reply_to)
@@ -596,7 +605,7 @@ impl AdmissionQueue {
     /// cause a revocation. Of the others, forks (copy-on-write directory copies) and `Find` queries
     /// proceed without the session's unflushed changes. `Sync` queries are returned, and the caller
     /// must fail them.
-    pub fn end_non_evicting_recalls(
+    pub(crate) fn end_non_evicting_recalls(
         &mut self,
         now: Time,
         session: SessionId,
@@ -627,7 +636,7 @@ impl AdmissionQueue {
 
     /// Like [`Self::end_non_evicting_recalls`], for such waiters of the recalls that stay pending
     /// during the session's grace period.
-    pub fn release_non_evicting_waiters(&mut self, session: SessionId) -> Vec<BlockedRead> {
+    pub(crate) fn release_non_evicting_waiters(&mut self, session: SessionId) -> Vec<BlockedRead> {
         let mut ended = Vec::new();
         for number in self.recalls.of_session(session) {
             for waiter in self.recalls.take_non_evicting_waiters(number) {
@@ -645,7 +654,7 @@ impl AdmissionQueue {
     }
 
     /// Called when the session has ended. Everything that waited for it becomes ready.
-    pub fn on_session_ended(&mut self, session: SessionId) {
+    pub(crate) fn on_session_ended(&mut self, session: SessionId) {
         self.on_reclaimed(session);
         for number in self.recalls.of_session(session) {
             self.finish_recall(number);
@@ -658,7 +667,7 @@ impl AdmissionQueue {
     }
 
     /// Asserts that indexes agree and bounds hold.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.recalls.check_invariants();
         self.subtrees.check_invariants();
         assert!(

@@ -52,38 +52,38 @@ impl Directory {
 
 /// The directories whose entries the leader has changed recently.
 #[derive(Debug, Default)]
-pub struct BusyDirectories(BTreeMap<InodeId, Directory>);
+pub(crate) struct BusyDirectories(BTreeMap<InodeId, Directory>);
 
 impl BusyDirectories {
-    pub fn is_busy(&self, directory: InodeId) -> bool {
+    pub(crate) fn is_busy(&self, directory: InodeId) -> bool {
         self.0.get(&directory).is_some_and(Directory::is_busy)
     }
 
     /// Whether the directory is busy, and the session is one of those that have changed it.
-    pub fn is_writer(&self, session: SessionId, directory: InodeId) -> bool {
+    pub(crate) fn is_writer(&self, session: SessionId, directory: InodeId) -> bool {
         let busy = self.0.get(&directory).filter(|it| it.is_busy());
         busy.is_some_and(|it| it.writers.len() > WRITERS_MAX || it.writers.contains(&session))
     }
 
     /// Whether sessions take turns changing the directory. One that got the write delegation would
     /// list thousands of entries, only to lose it immediately.
-    pub fn has_alternating_writers(&self, directory: InodeId) -> bool {
+    pub(crate) fn has_alternating_writers(&self, directory: InodeId) -> bool {
         self.0.get(&directory).is_some_and(|it| it.alternation > 0)
     }
 
     /// Whether the queries since the last change have paid for recalling cached entries.
-    pub fn is_mostly_read(&self, directory: InodeId) -> bool {
+    pub(crate) fn is_mostly_read(&self, directory: InodeId) -> bool {
         self.0.get(&directory).is_some_and(|it| it.queries > READS_PER_WRITER * it.writers.len())
     }
 
-    pub fn on_query(&mut self, session: SessionId, directory: InodeId) {
+    pub(crate) fn on_query(&mut self, session: SessionId, directory: InodeId) {
         let Some(directory) = self.0.get_mut(&directory) else { return };
         directory.has_reader |= directory.last_writer != session;
         directory.queries += 1;
     }
 
     /// Called when an operation of the session has changed entries in the directory.
-    pub fn on_entries_changed(
+    pub(crate) fn on_entries_changed(
         &mut self,
         now: Time,
         session: SessionId,
@@ -119,12 +119,12 @@ impl BusyDirectories {
         };
     }
 
-    pub fn forget_other_writers(&mut self, session: SessionId, directory: InodeId) {
+    pub(crate) fn forget_other_writers(&mut self, session: SessionId, directory: InodeId) {
         self.0.entry(directory).and_modify(|it| it.writers.retain(|writer| *writer == session));
     }
 
     /// Forgets the directories without recent shared changes. Returns those that were busy.
-    pub fn take_quiet(&mut self, now: Time) -> Vec<InodeId> {
+    pub(crate) fn take_quiet(&mut self, now: Time) -> Vec<InodeId> {
         let mut were_busy = Vec::new();
         self.0.retain(|ino, directory| {
             let is_quiet = now.since(directory.changed) >= limits::CONTENDED_TIME;

@@ -41,7 +41,7 @@ const DELEGATION_MEMORY_SHARE: u64 = 16;
 const DELEGATION_BYTES: u64 = 64;
 
 /// One term's leases, delegations and admission queue.
-pub struct Caching {
+pub(crate) struct Caching {
     term: Term,
     pub leases: Leases,
     pub delegations: DelegationTable,
@@ -61,7 +61,7 @@ pub struct Caching {
 /// Recalls.
 impl Caching {
     /// Creates the state for a new term.
-    pub fn new(io: &Io, metadata: &MetadataStore, term: Term) -> Self {
+    pub(crate) fn new(io: &Io, metadata: &MetadataStore, term: Term) -> Self {
         let has_injected_bug = io.has_injected_bug(InjectedBug::LeasesCutShort);
         let too_early = Duration::from_secs(if has_injected_bug { 2 } else { 0 });
         let mut caching = Caching {
@@ -87,7 +87,7 @@ impl Caching {
     /// which sessions may be caching: one of the last entries may have reopened an expired session,
     /// and the previous leader may have granted that session delegations. Read delegations are not
     /// replicated, so each caching session must *reclaim* them by reporting them to this leader.
-    pub fn on_log_applied(&mut self, namespace: &Namespace) {
+    pub(crate) fn on_log_applied(&mut self, namespace: &Namespace) {
         self.is_log_applied = true;
         let mut unreclaimed = BTreeSet::new();
         for (id, session) in namespace.sessions().filter(|(_, session)| session.is_caching) {
@@ -101,12 +101,12 @@ impl Caching {
         self.queue.on_log_applied();
     }
 
-    pub fn term(&self) -> Term {
+    pub(crate) fn term(&self) -> Term {
         self.term
     }
 
     /// Returns the delegations that must be recalled before the operation is proposed.
-    pub fn conflicts(
+    pub(crate) fn conflicts(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -141,7 +141,7 @@ impl Caching {
 
     /// Recalls `items` on behalf of `waiter`. Read delegations of sessions with expired leases are
     /// voided instead. Returns whether there is anything to wait for.
-    pub fn request_recalls(
+    pub(crate) fn request_recalls(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -187,7 +187,12 @@ impl Caching {
     /// Recalls the delegations on a removed inode from all sessions except `by`, which removed it.
     /// Returns whether there were any. For example, an unlink in a delegated directory recalls
     /// nothing beforehand, yet other sessions may have reached the inode by file handle.
-    pub fn recall_removed(&mut self, now: Time, ino: InodeId, by: Option<SessionId>) -> bool {
+    pub(crate) fn recall_removed(
+        &mut self,
+        now: Time,
+        ino: InodeId,
+        by: Option<SessionId>,
+    ) -> bool {
         let others = self.delegations.sessions_with(ino).filter(|(other, _)| Some(*other) != by);
         let recall = |(other, _)| (other, Recall::Inode { ino, keep: Delegation::NONE });
         let items: Vec<(SessionId, Recall)> = others.map(recall).collect();
@@ -230,7 +235,12 @@ impl Caching {
     /// Called when `session` asks for a write delegation. Recalls the search delegations of the
     /// directory's other writers, and returns whether there were any. The request must then be
     /// refused: they may have stopped because they have vanished, and nobody should wait for that.
-    pub fn dismiss_other_writers(&mut self, io: &mut Io, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn dismiss_other_writers(
+        &mut self,
+        io: &mut Io,
+        session: SessionId,
+        ino: InodeId,
+    ) -> bool {
         let is_other_writer =
             |busy: &BusyDirectories, other| other != session && busy.is_writer(other, ino);
         if !self.busy.is_busy(ino) || !self.recall_search(io.now, ino, is_other_writer) {
@@ -243,7 +253,7 @@ impl Caching {
     }
 
     /// Whether another session has yet to give up its search delegation, as it was asked to.
-    pub fn awaits_searcher(&self, now: Time, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn awaits_searcher(&self, now: Time, session: SessionId, ino: InodeId) -> bool {
         self.searchers(ino).any(|other| {
             other != session
                 && self.queue.recalls.is_recalled(other, ino, Delegation::SEARCH)
@@ -252,7 +262,7 @@ impl Caching {
     }
 
     /// Whether a session has yet to acknowledge a recall of the inode, and to report its open.
-    pub fn is_being_recalled(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_being_recalled(&self, ino: InodeId) -> bool {
         let mut holders = self.delegations.sessions_with(ino);
         holders.any(|(session, held)| self.queue.recalls.is_recalled(session, ino, held.delegation))
     }
@@ -260,7 +270,7 @@ impl Caching {
     /// Called before `children` are unlinked from a removed directory. Recalls a batch of the
     /// delegations on the children and on the directory, and suspends new ones. Returns whether any
     /// such delegation exists.
-    pub fn recall_all(
+    pub(crate) fn recall_all(
         &mut self,
         now: Time,
         namespace: &Namespace,
@@ -294,7 +304,7 @@ impl Caching {
 
     /// Voids the read delegations of a session whose lease has expired. Its write delegations
     /// remain, because they are recorded in the log.
-    pub fn void_delegations(&mut self, namespace: &Namespace, session: SessionId) {
+    pub(crate) fn void_delegations(&mut self, namespace: &Namespace, session: SessionId) {
         self.delegations.void(session);
         self.queue.on_reclaimed(session);
         for number in self.queue.recalls.of_session(session) {
@@ -325,13 +335,13 @@ impl Caching {
 
     /// Called when the session switches links. Its notices move to the new link, so that a recall
     /// cannot overtake the reply that granted the delegation.
-    pub fn on_session_link(&mut self, session: SessionId) {
+    pub(crate) fn on_session_link(&mut self, session: SessionId) {
         self.relinked.insert(session);
     }
 
     /// Resends recalls over new links. Runs only once per event loop iteration, because a session
     /// may switch links with every request.
-    pub fn send_over_new_links(&mut self, io: &mut Io) {
+    pub(crate) fn send_over_new_links(&mut self, io: &mut Io) {
         if self.relinked.is_empty() {
             return;
         }
@@ -343,7 +353,7 @@ impl Caching {
 
     /// Periodic work: recomputes the per-session delegation limit, resends recalls and times out
     /// waits.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         let now = io.now;
         self.delegations.update_shares(table_max(&metadata.namespace));
         self.queue.recalls.contention.expire(now);
@@ -486,7 +496,7 @@ impl Caching {
     }
 
     /// Called when the session acknowledges a recall.
-    pub fn on_recall_acknowledged(
+    pub(crate) fn on_recall_acknowledged(
         &mut self,
         now: Time,
         namespace: &Namespace,
@@ -528,7 +538,7 @@ impl Caching {
     /// Called when the session reports that it is still flushing dirty data for the recalls in
     /// `numbers`. Only recalls of write delegations get more time; otherwise a mere reader could
     /// block everyone.
-    pub fn on_writeback_running(
+    pub(crate) fn on_writeback_running(
         &mut self,
         namespace: &Namespace,
         session: SessionId,
@@ -546,7 +556,7 @@ impl Caching {
         }
     }
 
-    pub fn on_recall_progress(
+    pub(crate) fn on_recall_progress(
         &mut self,
         now: Time,
         session: SessionId,
@@ -559,7 +569,7 @@ impl Caching {
     }
 
     /// Called when the session returns delegations voluntarily.
-    pub fn on_delegations_returned(
+    pub(crate) fn on_delegations_returned(
         &mut self,
         session: SessionId,
         delegations: &[(InodeId, Delegation)],
@@ -572,7 +582,7 @@ impl Caching {
 
 /// Takes the write delegations and locks on `inos` away from a session whose lease has expired.
 /// Evicts the session instead if the cluster's level is too low, or if the session buffers nothing.
-pub fn revoke(
+pub(crate) fn revoke(
     io: &Io,
     metadata: &mut MetadataStore,
     leases: &mut Leases,
@@ -602,7 +612,7 @@ fn others_led_until(io: &Io, metadata: &MetadataStore) -> Time {
 
 /// The entry limit of the delegation table and of the open file table. It depends on the smallest
 /// voter, so that any new leader has space for its predecessor's entries.
-pub fn table_max(namespace: &Namespace) -> usize {
+pub(crate) fn table_max(namespace: &Namespace) -> usize {
     (table_bytes(namespace) / DELEGATION_BYTES as usize).max(limits::DELEGATIONS_MIN)
 }
 
@@ -714,7 +724,7 @@ impl Caching {
     /// Answers `Query::Files`. A session with a pending recall gets nothing, because its
     /// acknowledgment would count for a row that it has received since. Nor is a removed directory
     /// covered: [`Self::recall_removed`] would not find the holders when its files are unlinked.
-    pub fn cover_files(
+    pub(crate) fn cover_files(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -748,7 +758,7 @@ impl Caching {
 
     /// Returns the delegations to grant with a query's reply. In a listing, also marks which
     /// entries have valid attributes, that is, are not write-delegated to another session.
-    pub fn grant_for_query(
+    pub(crate) fn grant_for_query(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -827,7 +837,7 @@ impl Caching {
 
     /// Returns the delegations to grant with the reply to an operation that was just applied for
     /// the first time.
-    pub fn grant_for_op(
+    pub(crate) fn grant_for_op(
         &mut self,
         io: &Io,
         namespace: &Namespace,

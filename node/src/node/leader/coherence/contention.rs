@@ -41,7 +41,7 @@ impl History {
 
 /// The recently recalled inodes, and the demand for the contended ones.
 #[derive(Debug, Default)]
-pub struct Contention {
+pub(crate) struct Contention {
     inodes: BTreeMap<InodeId, History>,
     queries: BTreeMap<(InodeId, SessionId), usize>,
     conflicts: HotInodes,
@@ -49,7 +49,7 @@ pub struct Contention {
 
 impl Contention {
     /// Called once for a change that recalls the inode, from however many sessions.
-    pub fn on_recall(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn on_recall(&mut self, now: Time, ino: InodeId) {
         if self.inodes.len() < CONTENDED_INODES_MAX || self.inodes.contains_key(&ino) {
             let history = self.inodes.entry(ino).or_default();
             (history.recalls, history.changed) = (history.recalls.saturating_add(1), now);
@@ -58,7 +58,7 @@ impl Contention {
 
     /// Called when an operation of `session` begins to change the file. Queries count from here,
     /// because they show as much demand while the change waits for its recalls as afterwards.
-    pub fn on_change(&mut self, now: Time, session: SessionId, ino: InodeId) {
+    pub(crate) fn on_change(&mut self, now: Time, session: SessionId, ino: InodeId) {
         let Some(history) = self.inodes.get_mut(&ino) else { return };
         history.changed = now;
         if history.is_contended() {
@@ -73,7 +73,7 @@ impl Contention {
     }
 
     /// Counts a query about a file. Nothing is earned while a pending operation `is_changing` it.
-    pub fn on_query(&mut self, session: SessionId, ino: InodeId, is_changing: bool) {
+    pub(crate) fn on_query(&mut self, session: SessionId, ino: InodeId, is_changing: bool) {
         let Some(history) = self.inodes.get_mut(&ino).filter(|it| it.is_contended()) else {
             return;
         };
@@ -87,18 +87,18 @@ impl Contention {
         }
     }
 
-    pub fn is_contended(&self, ino: InodeId) -> bool {
+    pub(crate) fn is_contended(&self, ino: InodeId) -> bool {
         self.inodes.get(&ino).is_some_and(History::is_contended)
     }
 
     /// Counts a recall, a blocked lock request or a change in a busy directory, for the report.
-    pub fn on_conflict(&mut self, now: Time, ino: InodeId) {
+    pub(crate) fn on_conflict(&mut self, now: Time, ino: InodeId) {
         self.conflicts.count(now, ino);
     }
 
     /// The paths with the most conflicts. Changes to a contended inode count too, because they go
     /// without a delegation instead of recalling one.
-    pub fn report(&self, now: Time, namespace: &Namespace) -> Vec<DirectoryActivity> {
+    pub(crate) fn report(&self, now: Time, namespace: &Namespace) -> Vec<DirectoryActivity> {
         let rates = self.conflicts.rates(now);
         let rates = rates.filter(|&(ino, rate)| rate >= REPORTED_RATE_MIN && namespace.exists(ino));
         let report = rates.take(limits::BUSY_DIRECTORIES_MAX).map(|(ino, per_minute)| {
@@ -111,12 +111,12 @@ impl Contention {
     }
 
     /// Drops the counts of the inodes that have stopped changing.
-    pub fn expire(&mut self, now: Time) {
+    pub(crate) fn expire(&mut self, now: Time) {
         self.inodes.retain(|_, history| now.since(history.changed) < limits::CONTENDED_TIME);
         self.queries.retain(|(ino, _), _| self.inodes.contains_key(ino));
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.inodes.len() <= CONTENDED_INODES_MAX);
         assert!(self.queries.len() <= QUERY_COUNTS_MAX);
     }

@@ -44,7 +44,7 @@ struct EncodedPage {
 
 /// The covered files that were recalled, and the pages that were encoded recently.
 #[derive(Default)]
-pub struct CoveredFiles {
+pub(crate) struct CoveredFiles {
     /// (session, directory, file): the session has no row for the file.
     recalled: BTreeSet<(SessionId, InodeId, InodeId)>,
     /// By directory, and by the cookie that precedes the page.
@@ -55,7 +55,7 @@ pub struct CoveredFiles {
 impl CoveredFiles {
     /// Returns the page to send to a session that was just granted `FILES`. It omits the files for
     /// which `is_cacheable` is false. Encoded pages take up to `bytes_max`.
-    pub fn page(
+    pub(crate) fn page(
         &mut self,
         now: Time,
         namespace: &Namespace,
@@ -85,7 +85,7 @@ impl CoveredFiles {
     }
 
     /// Records that the page covers its files again.
-    pub fn on_page_sent(&mut self, session: SessionId, directory: InodeId, page: &FilePage) {
+    pub(crate) fn on_page_sent(&mut self, session: SessionId, directory: InodeId, page: &FilePage) {
         let all = (session, directory, InodeId(0))..=(session, directory, InodeId(u64::MAX));
         if self.recalled.range(all).next().is_some() {
             for (_, row) in page.rows() {
@@ -95,7 +95,7 @@ impl CoveredFiles {
     }
 
     /// Discards the pages that may have rows for these inodes.
-    pub fn discard_changed_pages(
+    pub(crate) fn discard_changed_pages(
         &mut self,
         namespace: &Namespace,
         inos: impl Iterator<Item = InodeId>,
@@ -113,14 +113,14 @@ impl CoveredFiles {
         }
     }
 
-    pub fn expire_pages(&mut self, now: Time) {
+    pub(crate) fn expire_pages(&mut self, now: Time) {
         self.pages.retain(|_, encoded| now < encoded.expires);
         self.bytes = self.pages.values().map(|encoded| charge(&encoded.page)).sum();
     }
 
     /// Returns what holders of `FILES` must give up before an operation of the session `by`.
     /// `invalidated` has the recalls that they have acknowledged for this operation.
-    pub fn conflicts(
+    pub(crate) fn conflicts(
         &self,
         by: SessionId,
         lock_set: &LockSet,
@@ -162,7 +162,7 @@ impl CoveredFiles {
     }
 
     /// Called when the session has given up everything that it cached of the inode.
-    pub fn on_recalled(
+    pub(crate) fn on_recalled(
         &mut self,
         namespace: &Namespace,
         delegations: &mut DelegationTable,

@@ -33,7 +33,7 @@ use crate::node::leader::reads::ITERATION_COST_MAX;
 
 /// One session's delegations on one inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub(crate) struct Held {
     pub delegation: Delegation,
     /// Number of single-entry recalls since the session last asked for an entry or the attributes.
     /// After `NAME_RECALLS_MAX`, the whole directory is recalled.
@@ -50,7 +50,7 @@ struct SessionDelegations {
 
 /// The read delegations granted or reclaimed in this term.
 #[derive(Debug, Default)]
-pub struct DelegationTable {
+pub(crate) struct DelegationTable {
     /// Maximum size of `held`.
     max: usize,
     /// The current per-session limit on delegated inodes.
@@ -74,14 +74,14 @@ pub struct DelegationTable {
 
 impl DelegationTable {
     /// An empty table for `max` delegations.
-    pub fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         let mut table = DelegationTable::default();
         table.update_shares(max);
         table
     }
 
     /// Called periodically. Sets the table size, and recomputes the per-session limit.
-    pub fn update_shares(&mut self, max: usize) {
+    pub(crate) fn update_shares(&mut self, max: usize) {
         self.max = max;
         let counts = self.sessions.values().map(|state| state.inos.len()).collect();
         let share = fair_share(max - self.session_max(), counts);
@@ -89,7 +89,7 @@ impl DelegationTable {
     }
 
     /// The current per-session limit on delegated inodes.
-    pub fn share(&self) -> u32 {
+    pub(crate) fn share(&self) -> u32 {
         self.share as u32
     }
 
@@ -101,18 +101,18 @@ impl DelegationTable {
 
     /// Starts the session's first generation, in which all its delegations are known. Called when
     /// the session is opened or completes its reclaim.
-    pub fn begin(&mut self, session: SessionId) {
+    pub(crate) fn begin(&mut self, session: SessionId) {
         let state = self.sessions.entry(session).or_default();
         state.generation = state.generation.max(1);
     }
 
     /// Number of (inode, session) entries, including discarded ones that are not removed yet.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.held.len()
     }
 
     /// The session's delegation generation, or 0 until it has reclaimed.
-    pub fn generation(&self, session: SessionId) -> u64 {
+    pub(crate) fn generation(&self, session: SessionId) -> u64 {
         self.sessions.get(&session).map_or(0, |state| state.generation)
     }
 
@@ -120,7 +120,7 @@ impl DelegationTable {
     /// ignored if the session's generation is above 0, because its delegations are then already
     /// recorded or void. Returns `Busy` if the delegations do not fit into the table, in which case
     /// the reclaim stays incomplete until the leader voids the session's delegations.
-    pub fn reclaim(
+    pub(crate) fn reclaim(
         &mut self,
         session: SessionId,
         delegations: &[(InodeId, Delegation)],
@@ -147,7 +147,12 @@ impl DelegationTable {
 
     /// Adds to the session's delegations. Returns false if the session has not reclaimed yet or a
     /// limit is reached.
-    pub fn grant(&mut self, session: SessionId, ino: InodeId, delegation: Delegation) -> bool {
+    pub(crate) fn grant(
+        &mut self,
+        session: SessionId,
+        ino: InodeId,
+        delegation: Delegation,
+    ) -> bool {
         self.generation(session) > 0 && self.add(session, ino, delegation)
     }
 
@@ -177,21 +182,21 @@ impl DelegationTable {
     }
 
     /// The session's delegations on the inode.
-    pub fn held(&self, session: SessionId, ino: InodeId) -> Delegation {
+    pub(crate) fn held(&self, session: SessionId, ino: InodeId) -> Delegation {
         let held = self.held.get(&(ino, session));
         held.filter(|_| !self.discarded.contains_key(&session))
             .map_or(Delegation::NONE, |held| held.delegation)
     }
 
     /// All sessions with a delegation on the inode.
-    pub fn sessions_with(&self, ino: InodeId) -> impl Iterator<Item = (SessionId, Held)> {
+    pub(crate) fn sessions_with(&self, ino: InodeId) -> impl Iterator<Item = (SessionId, Held)> {
         let all = (ino, SessionId(0))..=(ino, SessionId(u64::MAX));
         let held = self.held.range(all).map(|(&(_, session), held)| (session, *held));
         held.filter(move |(session, _)| !self.discarded.contains_key(session))
     }
 
     /// All delegations on a range of inodes.
-    pub fn held_between(
+    pub(crate) fn held_between(
         &self,
         inos: RangeInclusive<InodeId>,
     ) -> impl Iterator<Item = (InodeId, SessionId)> {
@@ -201,19 +206,19 @@ impl DelegationTable {
     }
 
     /// Counts the recall of a single directory entry.
-    pub fn count_name_recall(&mut self, session: SessionId, directory: InodeId) {
+    pub(crate) fn count_name_recall(&mut self, session: SessionId, directory: InodeId) {
         if let Some(held) = self.held.get_mut(&(directory, session)) {
             held.name_recalls = held.name_recalls.saturating_add(1);
         }
     }
 
     /// Whether any session may hold `FILES`.
-    pub fn covers_any_files(&self) -> bool {
+    pub(crate) fn covers_any_files(&self) -> bool {
         !self.covering.is_empty()
     }
 
     /// The sessions other than `session` that hold `FILES` on the directory.
-    pub fn others_covering(&self, session: SessionId, directory: InodeId) -> Vec<SessionId> {
+    pub(crate) fn others_covering(&self, session: SessionId, directory: InodeId) -> Vec<SessionId> {
         if !self.covers_any_files() {
             return Vec::new();
         }
@@ -225,13 +230,13 @@ impl DelegationTable {
     }
 
     /// Counts a change that the session's `FILES` delegation has made more expensive.
-    pub fn count_covered_change(&mut self, session: SessionId, directory: InodeId) {
+    pub(crate) fn count_covered_change(&mut self, session: SessionId, directory: InodeId) {
         if let Some(held) = self.held.get_mut(&(directory, session)) {
             held.covered_changes = held.covered_changes.saturating_add(1);
         }
     }
 
-    pub fn remove(&mut self, session: SessionId, ino: InodeId, delegation: Delegation) {
+    pub(crate) fn remove(&mut self, session: SessionId, ino: InodeId, delegation: Delegation) {
         let Some(held) = self.held.get_mut(&(ino, session)) else { return };
         held.delegation = held.delegation.without(delegation);
         if !held.delegation.is_empty() {
@@ -244,7 +249,7 @@ impl DelegationTable {
     }
 
     /// Voids all of the session's delegations and starts a new generation.
-    pub fn void(&mut self, session: SessionId) {
+    pub(crate) fn void(&mut self, session: SessionId) {
         let state = self.sessions.entry(session).or_default();
         let has_reclaimed = state.generation > 0;
         let inos = std::mem::take(&mut state.inos);
@@ -265,19 +270,19 @@ impl DelegationTable {
     }
 
     /// The sessions that have not reclaimed since their delegations were voided.
-    pub fn voided_sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn voided_sessions(&self) -> impl Iterator<Item = SessionId> {
         self.voided.keys().copied()
     }
 
     /// Whether the session may have opened one of the inodes locally, under a delegation that was
     /// since voided.
-    pub fn may_be_open(&self, session: SessionId, inos: RangeInclusive<InodeId>) -> bool {
+    pub(crate) fn may_be_open(&self, session: SessionId, inos: RangeInclusive<InodeId>) -> bool {
         let voided = self.voided.get(&session);
         voided.is_some_and(|all| all.as_ref().is_none_or(|all| all.range(inos).next().is_some()))
     }
 
     /// Called when the session has ended.
-    pub fn end(&mut self, session: SessionId) {
+    pub(crate) fn end(&mut self, session: SessionId) {
         self.covering.remove(&session);
         self.voided.remove(&session);
         if let Some(state) = self.sessions.remove(&session) {
@@ -292,12 +297,12 @@ impl DelegationTable {
         }
     }
 
-    pub fn has_discarded(&self) -> bool {
+    pub(crate) fn has_discarded(&self) -> bool {
         !self.discarded.is_empty()
     }
 
     /// Removes one event loop iteration's worth of discarded delegations.
-    pub fn remove_discarded(&mut self) {
+    pub(crate) fn remove_discarded(&mut self) {
         for _ in 0..ITERATION_COST_MAX {
             let Some(mut first) = self.discarded.first_entry() else { return };
             let session = *first.key();
@@ -310,7 +315,7 @@ impl DelegationTable {
     }
 
     /// Asserts that `held` agrees with the per-session index, and that the limits hold.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let mut inos: BTreeMap<SessionId, BTreeSet<InodeId>> = BTreeMap::new();
         for (&(ino, session), held) in &self.held {
             assert!(

@@ -21,7 +21,7 @@ const HOLD_MAX: Duration = limits::ATTEMPT_TIMEOUT.checked_div(4).unwrap();
 const HOLDS_MAX: usize = 1 << 14;
 
 #[derive(Debug, Default)]
-pub struct Holds {
+pub(crate) struct Holds {
     /// When the hold on each directory ends.
     directories: BTreeMap<InodeId, Time>,
     /// The delayed operations, by the end of their hold. Some may have been canceled since.
@@ -31,7 +31,7 @@ pub struct Holds {
 impl Holds {
     /// Called when a writer has returned the directory for a reader, which `took` this long after
     /// its last commit.
-    pub fn on_writer_recalled(&mut self, now: Time, directory: InodeId, took: Duration) {
+    pub(crate) fn on_writer_recalled(&mut self, now: Time, directory: InodeId, took: Duration) {
         if self.directories.len() < HOLDS_MAX || self.directories.contains_key(&directory) {
             self.directories.insert(directory, now + took.min(HOLD_MAX));
         }
@@ -39,7 +39,7 @@ impl Holds {
 
     /// Returns whether a request for these write delegations must wait until [`Self::pop_due`]
     /// returns it.
-    pub fn delay(&mut self, now: Time, id: OpId, acquired: &[InodeId]) -> bool {
+    pub(crate) fn delay(&mut self, now: Time, id: OpId, acquired: &[InodeId]) -> bool {
         let mut holds = acquired.iter().filter_map(|ino| self.directories.get(ino));
         let Some(&until) = holds.find(|until| now < **until) else { return false };
 
@@ -48,19 +48,19 @@ impl Holds {
         true
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.waiting.first().map_or(Time::NEVER, |(until, _)| *until)
     }
 
     /// Returns an operation whose wait is over.
-    pub fn pop_due(&mut self, now: Time) -> Option<OpId> {
+    pub(crate) fn pop_due(&mut self, now: Time) -> Option<OpId> {
         if now < self.next_deadline() {
             return None;
         }
         self.waiting.pop_first().map(|(_, id)| id)
     }
 
-    pub fn expire(&mut self, now: Time) {
+    pub(crate) fn expire(&mut self, now: Time) {
         self.directories.retain(|_, until| now < *until);
     }
 }

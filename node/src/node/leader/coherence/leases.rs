@@ -18,7 +18,7 @@ use dfs_proto::types::SessionId;
 
 /// The leader considers a lease expired this long after its last renewal. The client has stopped
 /// relying on the lease by then; see [`limits::SESSION_MARGIN`].
-pub const LEASE_EXPIRES_AFTER: Duration =
+pub(crate) const LEASE_EXPIRES_AFTER: Duration =
     limits::SESSION_LEASE.checked_add(limits::SESSION_MARGIN).expect("no overflow");
 /// Minimum grace period in which a new leader expires no lease, however long the election took.
 /// Clients need up to two seconds to notice that the old leader is gone, and may try another node
@@ -33,7 +33,7 @@ pub(super) struct Wait {
 }
 
 #[derive(Debug, Default)]
-pub struct Leases {
+pub(crate) struct Leases {
     /// Every lease counts as renewed at this time, either after a pause or by an earlier leader.
     all_renewed: Time,
     renewed: BTreeMap<SessionId, Time>,
@@ -49,19 +49,19 @@ pub struct Leases {
 
 impl Leases {
     /// `others_led_until` is the latest time at which an earlier leader may have renewed a lease.
-    pub fn new(now: Time, others_led_until: Time) -> Self {
+    pub(crate) fn new(now: Time, others_led_until: Time) -> Self {
         let all_renewed = others_led_until.max(now + GRACE_PERIOD_MIN - LEASE_EXPIRES_AFTER);
         Leases { all_renewed, ..Leases::default() }
     }
 
     /// Whether all leases granted by earlier leaders have expired.
-    pub fn are_earlier_expired(&self, now: Time) -> bool {
+    pub(crate) fn are_earlier_expired(&self, now: Time) -> bool {
         now.since(self.all_renewed) > LEASE_EXPIRES_AFTER
     }
 
     /// Renews the lease as of `received`. Never shortens it: a newer renewal on another link may
     /// have been answered first, and the client relies on that reply.
-    pub fn renew(&mut self, received: Time, session: SessionId) {
+    pub(crate) fn renew(&mut self, received: Time, session: SessionId) {
         if self.is_canceled(session) {
             return;
         }
@@ -69,12 +69,12 @@ impl Leases {
         *renewed = received.max(*renewed);
     }
 
-    pub fn on_renewal_request(&mut self, now: Time, session: SessionId) {
+    pub(crate) fn on_renewal_request(&mut self, now: Time, session: SessionId) {
         self.asked.insert(session, now);
     }
 
     /// Whether the session's requests for a renewal arrive on time.
-    pub fn is_in_contact(&self, now: Time, session: SessionId) -> bool {
+    pub(crate) fn is_in_contact(&self, now: Time, session: SessionId) -> bool {
         let asked = self.asked.get(&session);
         asked.is_some_and(|at| now.since(*at) <= 2 * limits::SESSION_RENEW_INTERVAL)
     }
@@ -82,7 +82,7 @@ impl Leases {
     /// Renews the lease implicitly, because the session sent an operation. Does nothing if no
     /// renewal is recorded for the session, since the session may not exist. Also does nothing if
     /// the lease has expired, since the leader may be about to end the session.
-    pub fn renew_if_known(&mut self, now: Time, session: SessionId) {
+    pub(crate) fn renew_if_known(&mut self, now: Time, session: SessionId) {
         if self.is_expired(now, session) || self.is_canceled(session) {
             return;
         }
@@ -92,29 +92,29 @@ impl Leases {
     }
 
     /// Records that an entry at or before `last_index` ends or suspends the session.
-    pub fn on_end_proposed(&mut self, session: SessionId, last_index: u64) {
+    pub(crate) fn on_end_proposed(&mut self, session: SessionId, last_index: u64) {
         self.ending.insert(session, last_index);
     }
 
     /// Whether an entry after `applied` may end or suspend the session. If so, the client must not
     /// get a lease, because others may change its cached data once that entry is applied.
-    pub fn is_ending(&self, session: SessionId, applied: u64) -> bool {
+    pub(crate) fn is_ending(&self, session: SessionId, applied: u64) -> bool {
         self.is_canceled(session) || self.ending.get(&session).is_some_and(|&index| applied < index)
     }
 
     /// Stops renewing the lease, for `dfs evict`. The session ends only once the lease has expired,
     /// because its client may use its cache until then.
-    pub fn cancel(&mut self, session: SessionId) {
+    pub(crate) fn cancel(&mut self, session: SessionId) {
         if self.canceled.insert(session) {
             tracing::warn!(%session, "evicting a session at an operator's request");
         }
     }
 
-    pub fn is_canceled(&self, session: SessionId) -> bool {
+    pub(crate) fn is_canceled(&self, session: SessionId) -> bool {
         self.canceled.contains(&session)
     }
 
-    pub fn end(&mut self, session: SessionId) {
+    pub(crate) fn end(&mut self, session: SessionId) {
         self.renewed.remove(&session);
         self.ending.remove(&session);
         self.asked.remove(&session);
@@ -124,17 +124,17 @@ impl Leases {
 
     /// Renews all leases. Called after this process was paused, because it received no renewals
     /// meanwhile.
-    pub fn restart(&mut self, now: Time) {
+    pub(crate) fn restart(&mut self, now: Time) {
         self.all_renewed = now;
     }
 
     /// Time since the lease was last renewed.
-    pub fn silence(&self, now: Time, session: SessionId) -> Duration {
+    pub(crate) fn silence(&self, now: Time, session: SessionId) -> Duration {
         let renewed = self.renewed.get(&session).copied().unwrap_or(self.all_renewed);
         now.since(renewed.max(self.all_renewed))
     }
 
-    pub fn is_expired(&self, now: Time, session: SessionId) -> bool {
+    pub(crate) fn is_expired(&self, now: Time, session: SessionId) -> bool {
         self.silence(now, session) > LEASE_EXPIRES_AFTER
     }
 }

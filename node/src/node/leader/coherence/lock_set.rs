@@ -17,11 +17,11 @@ use super::delegations::{DelegationTable, Held};
 use crate::namespace::Namespace;
 
 /// A directory entry: the parent directory and the name.
-pub type EntryKey = (InodeId, Name);
+pub(crate) type EntryKey = (InodeId, Name);
 
 /// The directory entries and inodes that an operation needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LockSet {
+pub(crate) struct LockSet {
     /// Inodes that the operation changes, and the delegations that other sessions may keep on each.
     /// `Delegation::NAMES` lets them keep a directory's cached entries, but not its attributes.
     /// `Delegation::DATA` does the same for a file's data, and `Delegation::SEARCH` for permissions.
@@ -39,7 +39,7 @@ pub struct LockSet {
 }
 
 /// Whether the operation needs no recall, because it changes nothing that other sessions may cache.
-pub fn needs_no_recall(op: &Op) -> bool {
+pub(crate) fn needs_no_recall(op: &Op) -> bool {
     // Compaction moves data without changing it: a client with the old layout can still read it for
     // a while, and then fetches the new layout. Journal batches and commits are rejected unless
     // their session has the write delegation. Unlocking conflicts with nothing.
@@ -63,7 +63,7 @@ pub fn needs_no_recall(op: &Op) -> bool {
 }
 
 /// The directory entries that an operation creates, removes or moves, sorted and deduplicated.
-pub fn names(op: &Op) -> Vec<EntryKey> {
+pub(crate) fn names(op: &Op) -> Vec<EntryKey> {
     let key = |entry: &AffectedEntry| (entry.directory, entry.name.clone().into_owned());
     let mut names: Vec<EntryKey> = op.footprint().names().map(key).collect();
     names.sort();
@@ -72,7 +72,7 @@ pub fn names(op: &Op) -> Vec<EntryKey> {
 }
 
 /// The directories whose entries the operation may change.
-pub fn directories(op: &Op) -> Vec<InodeId> {
+pub(crate) fn directories(op: &Op) -> Vec<InodeId> {
     let mut directories: Vec<InodeId> = op.footprint().directories().collect();
     directories.sort();
     directories
@@ -80,7 +80,7 @@ pub fn directories(op: &Op) -> Vec<InodeId> {
 
 /// Computes the operation's lock set. Called once no earlier operation can change its directory
 /// entries.
-pub fn compute(namespace: &Namespace, op: &Op) -> LockSet {
+pub(crate) fn compute(namespace: &Namespace, op: &Op) -> LockSet {
     let child = |parent: &InodeId, name: &Name| namespace.child(*parent, name);
     // What others may keep if the data stays as it is, and the file loses this many links.
     let data = |ino: InodeId, unlinks: u32| match namespace.attributes(ino) {
@@ -200,7 +200,7 @@ impl LockSet {
     /// Returns the known delegations that other sessions must return before the operation.
     /// `invalidated` has the directory entries that those sessions have already invalidated for
     /// this operation.
-    pub fn conflicts(
+    pub(crate) fn conflicts(
         &self,
         session: SessionId,
         invalidated: &BTreeSet<(SessionId, Recall)>,
@@ -288,7 +288,7 @@ impl LockSet {
 const KEPT_FOR_READERS: Delegation = Delegation(Delegation::READ.0 | Delegation::NAMES.0);
 
 /// The root of the subtree that the operation reads, removes or moves to another quota, if any.
-pub fn subtree_root(namespace: &Namespace, op: &Op) -> Option<InodeId> {
+pub(crate) fn subtree_root(namespace: &Namespace, op: &Op) -> Option<InodeId> {
     let directory = match op {
         Op::Fork(Fork { source, .. }) => Some(*source),
         Op::Measure(ino) => Some(*ino),
@@ -308,7 +308,7 @@ pub fn subtree_root(namespace: &Namespace, op: &Op) -> Option<InodeId> {
 
 /// The source and destination directory of each move. For a hard link, the source is the inode
 /// itself.
-pub fn moves(op: &Op) -> Vec<(InodeId, InodeId)> {
+pub(crate) fn moves(op: &Op) -> Vec<(InodeId, InodeId)> {
     match op {
         Op::Link { ino, parent, .. } => vec![(*ino, *parent)],
         Op::Rename { from_parent, to_parent, mode, .. } => match mode {
@@ -320,12 +320,12 @@ pub fn moves(op: &Op) -> Vec<(InodeId, InodeId)> {
 }
 
 /// The directory that gains an entry, if any.
-pub fn target_directory(op: &Op) -> Option<InodeId> {
+pub(crate) fn target_directory(op: &Op) -> Option<InodeId> {
     op.footprint().names().find(|entry| entry.is_target()).map(|entry| entry.directory)
 }
 
 /// The quotas whose usage the operation may increase.
-pub fn charged_quotas(namespace: &Namespace, op: &Op) -> BTreeSet<InodeId> {
+pub(crate) fn charged_quotas(namespace: &Namespace, op: &Op) -> BTreeSet<InodeId> {
     let inos = match op {
         Op::Write { ino, .. }
         | Op::WriteIf(WriteIf { ino, .. })
@@ -356,7 +356,7 @@ fn removed_directory(namespace: &Namespace, op: &Op) -> Option<InodeId> {
 
 /// The directory that the operation removes or replaces, if it is not empty. The operation will
 /// then fail, unless another pending operation empties the directory first.
-pub fn nonempty_directory(namespace: &Namespace, op: &Op) -> Option<InodeId> {
+pub(crate) fn nonempty_directory(namespace: &Namespace, op: &Op) -> Option<InodeId> {
     let ino = removed_directory(namespace, op).filter(|ino| namespace.has_entries(*ino))?;
     // If any of these directories is delegated, the outcome is uncertain: the holder's changes may
     // be in the log but not yet applied.
@@ -367,7 +367,7 @@ pub fn nonempty_directory(namespace: &Namespace, op: &Op) -> Option<InodeId> {
 /// Returns recalls for the delegated directories that the operation touches. Their holders may have
 /// changed directory entries locally. Until the delegations are returned, the leader knows neither
 /// which inodes are affected nor whether a directory to be removed is empty.
-pub fn directory_recalls(
+pub(crate) fn directory_recalls(
     namespace: &Namespace,
     session: SessionId,
     op: &Op,
@@ -382,7 +382,7 @@ pub fn directory_recalls(
 
 /// What a query needs to know of an inode.
 #[derive(Clone, Copy, Debug)]
-pub enum Needed {
+pub(crate) enum Needed {
     /// Its owner, mode and extended attributes. The other attributes may be outdated.
     Permissions,
     /// That this inode is still the directory's entry.
@@ -392,7 +392,7 @@ pub enum Needed {
 
 /// Returns the first `recall` of an inode whose current state the query needs, since only the
 /// holder of a write delegation knows it. Further recalls may follow.
-pub fn first_recall(
+pub(crate) fn first_recall(
     namespace: &Namespace,
     query: &Query,
     recall: impl Fn(InodeId, Needed) -> Option<(SessionId, Recall)>,
@@ -433,7 +433,7 @@ pub fn first_recall(
 }
 
 /// Returns a recall of the inode's write delegation, if another session holds it.
-pub fn recall_for_reader(
+pub(crate) fn recall_for_reader(
     namespace: &Namespace,
     session: SessionId,
     ino: InodeId,
@@ -443,6 +443,6 @@ pub fn recall_for_reader(
 }
 
 /// A recall that downgrades a write delegation to a read delegation.
-pub fn recall_of_writer(ino: InodeId) -> Recall {
+pub(crate) fn recall_of_writer(ino: InodeId) -> Recall {
     Recall::Inode { ino, keep: KEPT_FOR_READERS }
 }

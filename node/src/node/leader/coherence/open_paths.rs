@@ -23,7 +23,7 @@ use crate::namespace::Namespace;
 use crate::node::io::Io;
 
 /// The view of one query.
-pub struct OpenPaths<'a> {
+pub(crate) struct OpenPaths<'a> {
     pub io: &'a Io,
     pub namespace: &'a Namespace,
     pub leases: &'a Leases,
@@ -32,7 +32,7 @@ pub struct OpenPaths<'a> {
 
 impl OpenPaths<'_> {
     /// Whether the query can do without the holder of the inode's write delegation.
-    pub fn can_answer(&self, ino: InodeId, needed: Needed) -> bool {
+    pub(crate) fn can_answer(&self, ino: InodeId, needed: Needed) -> bool {
         match needed {
             Needed::Permissions => self.leads_through(ino),
             Needed::Child(child) => self.has_silent_holder(ino) && self.surely_exists(child),
@@ -42,7 +42,7 @@ impl OpenPaths<'_> {
 
     /// Whether the directory has a silent holder, but its permissions are known. Only mounts need
     /// them for a path, so commands and libraries wait for the current attributes.
-    pub fn leads_through(&self, directory: InodeId) -> bool {
+    pub(crate) fn leads_through(&self, directory: InodeId) -> bool {
         self.has_silent_holder(directory)
             && self.namespace.session(self.session).is_some_and(|record| record.is_caching)
             && self.surely_exists(directory)

@@ -19,13 +19,13 @@ const DIRECTORIES_MAX: usize = 4096;
 
 /// The directories that are being freed.
 #[derive(Default)]
-pub struct Reaping {
+pub(crate) struct Reaping {
     suspended_until: BTreeMap<InodeId, Time>,
 }
 
 impl Reaping {
     /// Called on each attempt to free entries of the directory.
-    pub fn suspend(&mut self, now: Time, directory: InodeId) {
+    pub(crate) fn suspend(&mut self, now: Time, directory: InodeId) {
         let directories = &mut self.suspended_until;
         if directories.len() < DIRECTORIES_MAX || directories.contains_key(&directory) {
             directories.insert(directory, now + SUSPENSION);
@@ -33,13 +33,13 @@ impl Reaping {
     }
 
     /// Forgets the directories that are empty, or that garbage collection has stopped working on.
-    pub fn expire(&mut self, now: Time, namespace: &Namespace) {
+    pub(crate) fn expire(&mut self, now: Time, namespace: &Namespace) {
         self.suspended_until.retain(|ino, until| now < *until && namespace.has_entries(*ino));
     }
 
     /// Whether the inode is such a directory, one of its entries, or an inode that it shares with
     /// the source of a fork.
-    pub fn denies_delegation(&self, namespace: &Namespace, ino: InodeId) -> bool {
+    pub(crate) fn denies_delegation(&self, namespace: &Namespace, ino: InodeId) -> bool {
         let is_suspended = |directory| self.suspended_until.contains_key(&directory);
         !self.suspended_until.is_empty()
             && (is_suspended(namespace.enclosing_fork(ino))

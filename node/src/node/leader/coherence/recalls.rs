@@ -35,28 +35,28 @@ use super::contention::Contention;
 
 /// Identifies a client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct OpId {
+pub(crate) struct OpId {
     pub session: SessionId,
     pub number: RequestNumber,
 }
 
 impl OpId {
-    pub const MIN: OpId = OpId::new(SessionId(0), RequestNumber(0));
-    pub const MAX: OpId = OpId::new(SessionId(u64::MAX), RequestNumber(u64::MAX));
+    pub(crate) const MIN: OpId = OpId::new(SessionId(0), RequestNumber(0));
+    pub(crate) const MAX: OpId = OpId::new(SessionId(u64::MAX), RequestNumber(u64::MAX));
 
-    pub const fn new(session: SessionId, number: RequestNumber) -> Self {
+    pub(crate) const fn new(session: SessionId, number: RequestNumber) -> Self {
         OpId { session, number }
     }
 
     /// The range that covers all operations of a session.
-    pub fn all_of(session: SessionId) -> RangeInclusive<OpId> {
+    pub(crate) fn all_of(session: SessionId) -> RangeInclusive<OpId> {
         OpId { session, ..OpId::MIN }..=OpId { session, ..OpId::MAX }
     }
 }
 
 /// An operation or a read that waits for a recall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Waiter {
+pub(crate) enum Waiter {
     Op(OpId),
     /// A read of an inode that is write-delegated to another session.
     Read(u64),
@@ -68,14 +68,14 @@ pub enum Waiter {
 }
 
 impl Waiter {
-    pub fn may_revoke(self) -> bool {
+    pub(crate) fn may_revoke(self) -> bool {
         matches!(self, Waiter::Op(_) | Waiter::Read(_))
     }
 }
 
 /// A recall that is not acknowledged yet.
 #[derive(Debug)]
-pub struct PendingRecall {
+pub(crate) struct PendingRecall {
     pub session: SessionId,
     /// The delegations and cached directory entries that the session must give up.
     pub items: Vec<Recall>,
@@ -102,17 +102,17 @@ pub struct PendingRecall {
 impl PendingRecall {
     /// The inodes on which a request is known to be blocked. One that is not the last to have asked
     /// must be refused, so that it asks again.
-    pub fn awaited_inodes(&self) -> impl Iterator<Item = InodeId> {
+    pub(crate) fn awaited_inodes(&self) -> impl Iterator<Item = InodeId> {
         self.last_waiters.iter().filter(|(_, it)| self.waiters.contains(it)).map(|(ino, _)| *ino)
     }
 
     /// The time since the recall was sent, or since a recalled file was last committed.
-    pub fn stalled_for(&self, now: Time) -> Duration {
+    pub(crate) fn stalled_for(&self, now: Time) -> Duration {
         now.since(self.committed_at)
     }
 
     /// For how long the recall has been past its deadline.
-    pub fn overdue_for(&self, now: Time) -> Duration {
+    pub(crate) fn overdue_for(&self, now: Time) -> Duration {
         if self.has_no_deadline {
             return Duration::ZERO;
         }
@@ -124,14 +124,14 @@ impl PendingRecall {
     }
 
     /// The file, if this is a [`claim_recall`].
-    pub fn claimed_file(&self) -> Option<InodeId> {
+    pub(crate) fn claimed_file(&self) -> Option<InodeId> {
         self.items.first().and_then(claimed_file)
     }
 }
 
 /// Stands for the wait for a store claim. It takes no delegation away, and is never sent, because a
 /// mount releases its claim as soon as it can.
-pub fn claim_recall(ino: InodeId) -> Recall {
+pub(crate) fn claim_recall(ino: InodeId) -> Recall {
     Recall::Inode { ino, keep: Delegation(u8::MAX) }
 }
 
@@ -144,7 +144,7 @@ fn claimed_file(item: &Recall) -> Option<InodeId> {
 
 /// All pending recalls, and per-inode contention statistics.
 #[derive(Debug, Default)]
-pub struct Recalls {
+pub(crate) struct Recalls {
     pending: BTreeMap<u64, PendingRecall>,
     /// Index of `pending`.
     by_item: BTreeMap<(SessionId, Recall), u64>,
@@ -162,24 +162,24 @@ pub struct Recalls {
 
 impl Recalls {
     /// Number of recalls that are not acknowledged.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.pending.len()
     }
 
     /// Number of recalls in this term, excluding retransmissions.
-    pub fn sent(&self) -> u64 {
+    pub(crate) fn sent(&self) -> u64 {
         self.sent
     }
 
     /// Returns a new number for a recall, or for a read that waits for one.
-    pub fn next_number(&mut self) -> u64 {
+    pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 
     /// Blocks `waiter` until `items` are returned. Creates recalls for the items that are not
     /// already being recalled, and returns their numbers.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         now: Time,
         waiter: Waiter,
@@ -270,21 +270,21 @@ impl Recalls {
         }
     }
 
-    pub fn get(&self, number: u64) -> Option<&PendingRecall> {
+    pub(crate) fn get(&self, number: u64) -> Option<&PendingRecall> {
         self.pending.get(&number)
     }
 
     /// Whether `item` is being recalled from the session.
-    pub fn contains(&self, session: SessionId, item: &Recall) -> bool {
+    pub(crate) fn contains(&self, session: SessionId, item: &Recall) -> bool {
         self.by_item.contains_key(&(session, item.clone()))
     }
 
-    pub fn number_of(&self, item: &(SessionId, Recall)) -> Option<u64> {
+    pub(crate) fn number_of(&self, item: &(SessionId, Recall)) -> Option<u64> {
         self.by_item.get(item).copied()
     }
 
     /// Removes and returns the recall's matching waiters. The recall stays pending.
-    pub fn take_waiters(
+    pub(crate) fn take_waiters(
         &mut self,
         number: u64,
         matches: impl Fn(&Waiter) -> bool,
@@ -297,23 +297,23 @@ impl Recalls {
     }
 
     /// Whether the operation or read waits for any recall.
-    pub fn is_awaited_by(&self, waiter: Waiter) -> bool {
+    pub(crate) fn is_awaited_by(&self, waiter: Waiter) -> bool {
         self.awaited.contains_key(&waiter)
     }
 
     /// The numbers of the session's recalls.
-    pub fn of_session(&self, session: SessionId) -> Vec<u64> {
+    pub(crate) fn of_session(&self, session: SessionId) -> Vec<u64> {
         let numbers = self.by_session.range((session, 0)..=(session, u64::MAX));
         numbers.map(|(_, number)| *number).collect()
     }
 
     /// Sessions that have not acknowledged all their recalls.
-    pub fn sessions(&self) -> BTreeSet<SessionId> {
+    pub(crate) fn sessions(&self) -> BTreeSet<SessionId> {
         self.pending.values().map(|recall| recall.session).collect()
     }
 
     /// Whether the session's write delegation on the inode is being recalled.
-    pub fn is_write_recalled(&self, session: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn is_write_recalled(&self, session: SessionId, ino: InodeId) -> bool {
         let recall = |keep| (session, Recall::Inode { ino, keep: Delegation(keep) });
         let mut recalls = self.by_item.range(recall(0)..=recall(u8::MAX));
         recalls.any(|((_, recall), _)| {
@@ -325,7 +325,12 @@ impl Recalls {
     /// granted again until the recall is acknowledged. The session returns only what it held when
     /// the recall arrived, so the leader would count the new grant as returned while the session
     /// still uses it.
-    pub fn is_recalled(&self, session: SessionId, ino: InodeId, delegation: Delegation) -> bool {
+    pub(crate) fn is_recalled(
+        &self,
+        session: SessionId,
+        ino: InodeId,
+        delegation: Delegation,
+    ) -> bool {
         let inode = |keep| (session, Recall::Inode { ino, keep: Delegation(keep) });
         let overlaps = |item: &Recall| matches!(item, Recall::Inode { keep, .. } if !keep.contains(delegation));
         let mut inodes = self.by_item.range(inode(0)..=inode(u8::MAX));
@@ -342,7 +347,7 @@ impl Recalls {
 
     /// Removes the session's abandoned operations below `below` from the waiter lists, which could
     /// otherwise grow without bound. The recalls stay pending.
-    pub fn forget_waiters(&mut self, session: SessionId, below: RequestNumber) {
+    pub(crate) fn forget_waiters(&mut self, session: SessionId, below: RequestNumber) {
         let all = |waiter: fn(OpId) -> Waiter| {
             waiter(OpId::new(session, RequestNumber(0)))..waiter(OpId::new(session, below))
         };
@@ -358,7 +363,7 @@ impl Recalls {
     }
 
     /// Like [`Self::forget_waiters`], for one canceled operation.
-    pub fn forget_waiter(&mut self, id: OpId) {
+    pub(crate) fn forget_waiter(&mut self, id: OpId) {
         for waiter in [Waiter::Op(id), Waiter::NonEvictingOp(id)] {
             let mut left = self.awaited.remove(&waiter).unwrap_or_default();
             // Stop early: there may be thousands of recalls, and an old operation usually waits for
@@ -373,7 +378,7 @@ impl Recalls {
     }
 
     /// Removes and returns the recall's non-evicting waiters. The recall stays pending.
-    pub fn take_non_evicting_waiters(&mut self, number: u64) -> BTreeSet<Waiter> {
+    pub(crate) fn take_non_evicting_waiters(&mut self, number: u64) -> BTreeSet<Waiter> {
         let Some(recall) = self.pending.get_mut(&number) else { return BTreeSet::new() };
         // The non-evicting variants sort last.
         let waiters = recall.waiters.split_off(&Waiter::NonEvictingRead(0));
@@ -382,7 +387,7 @@ impl Recalls {
     }
 
     /// Like [`Self::take_waiters`], for waiters that are expected to come back.
-    pub fn dismiss_waiters(
+    pub(crate) fn dismiss_waiters(
         &mut self,
         now: Time,
         number: u64,
@@ -401,7 +406,7 @@ impl Recalls {
     }
 
     /// Removes a recall that was acknowledged or is no longer needed.
-    pub fn finish(&mut self, number: u64) -> Option<PendingRecall> {
+    pub(crate) fn finish(&mut self, number: u64) -> Option<PendingRecall> {
         let recall = self.pending.remove(&number)?;
         self.by_session.remove(&(recall.session, number));
         self.by_time.remove(&(recall.send_at, number));
@@ -416,7 +421,7 @@ impl Recalls {
 /// Retransmission and deadlines.
 impl Recalls {
     /// Returns the recalls that must be sent now, for the first time or again.
-    pub fn take_due(&mut self, now: Time) -> Vec<u64> {
+    pub(crate) fn take_due(&mut self, now: Time) -> Vec<u64> {
         let due = self.by_time.range(..=(now, u64::MAX));
         let mut due: Vec<u64> = due.map(|(_, number)| *number).collect();
         due.sort_unstable();
@@ -425,7 +430,7 @@ impl Recalls {
     }
 
     /// Called when the session has a new link. All its recalls are sent again.
-    pub fn resend(&mut self, now: Time, session: SessionId) {
+    pub(crate) fn resend(&mut self, now: Time, session: SessionId) {
         self.of_session(session).into_iter().for_each(|number| self.schedule(number, now));
     }
 
@@ -439,7 +444,7 @@ impl Recalls {
     /// Called when the session reports that it is still committing what it wrote to the recalled
     /// files. Without a commit, such reports extend the deadline only for a while. Otherwise a
     /// session that commits nothing could block the file for all others forever.
-    pub fn on_writeback_running(&mut self, now: Time, session: SessionId, number: u64) {
+    pub(crate) fn on_writeback_running(&mut self, now: Time, session: SessionId, number: u64) {
         if let Some(recall) =
             self.pending.get_mut(&number).filter(|recall| recall.session == session)
         {
@@ -450,7 +455,7 @@ impl Recalls {
 
     /// Called when the session has committed bytes of the file. Extends the deadline of its
     /// recalls.
-    pub fn on_writeback_committed(&mut self, now: Time, session: SessionId, ino: InodeId) {
+    pub(crate) fn on_writeback_committed(&mut self, now: Time, session: SessionId, ino: InodeId) {
         let recall = |keep| (session, Recall::Inode { ino, keep: Delegation(keep) });
         for (_, number) in self.by_item.range(recall(0)..=recall(u8::MAX)) {
             if let Some(recall) = self.pending.get_mut(number) {
@@ -461,7 +466,7 @@ impl Recalls {
     }
 
     /// Like [`Self::on_writeback_running`], for progress that also counts for the waiters.
-    pub fn on_progress(&mut self, now: Time, session: SessionId, number: u64) {
+    pub(crate) fn on_progress(&mut self, now: Time, session: SessionId, number: u64) {
         self.on_writeback_running(now, session, number);
         if let Some(recall) = self.pending.get_mut(&number).filter(|it| it.session == session) {
             recall.has_progress = true;
@@ -469,14 +474,14 @@ impl Recalls {
     }
 
     /// A claimant does not know that it is awaited, so its renewals count as progress.
-    pub fn note_claim_progress(&mut self, is_renewing: impl Fn(SessionId) -> bool) {
+    pub(crate) fn note_claim_progress(&mut self, is_renewing: impl Fn(SessionId) -> bool) {
         for recall in self.pending.values_mut().filter(|it| it.claimed_file().is_some()) {
             recall.has_progress |= is_renewing(recall.session);
         }
     }
 
     /// Returns the waiters that should now be told of progress.
-    pub fn take_progress(&mut self, now: Time) -> BTreeSet<Waiter> {
+    pub(crate) fn take_progress(&mut self, now: Time) -> BTreeSet<Waiter> {
         let mut waiters = BTreeSet::new();
         for recall in self.pending.values_mut().filter(|it| it.has_progress && it.report_at <= now)
         {
@@ -489,7 +494,7 @@ impl Recalls {
 
     /// Called after this process was paused. No session could show progress meanwhile, so the
     /// deadlines of all recalls start again.
-    pub fn restart(&mut self, now: Time) {
+    pub(crate) fn restart(&mut self, now: Time) {
         for recall in self.pending.values_mut() {
             (recall.progress_at, recall.committed_at) = (now, now);
         }
@@ -497,13 +502,13 @@ impl Recalls {
 
     /// Whether the session has a recall that is unacknowledged and has made no progress for more
     /// than one lease period. The leader does not renew such a session's lease.
-    pub fn is_overdue(&self, now: Time, session: SessionId) -> bool {
+    pub(crate) fn is_overdue(&self, now: Time, session: SessionId) -> bool {
         let mut numbers = self.by_session.range((session, 0)..=(session, u64::MAX));
         numbers.any(|(_, number)| !self.pending[number].overdue_for(now).is_zero())
     }
 
     /// Panics if the index does not match the recalls, or if too many inodes are counted.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.contention.check_invariants();
         for (number, recall) in &self.pending {
             for item in &recall.items {

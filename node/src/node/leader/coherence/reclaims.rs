@@ -22,7 +22,7 @@ const WRITE_DELEGATIONS_MAX: usize = 1 << 16;
 
 /// The sessions that have not reclaimed, and the inodes that they cannot be caching.
 #[derive(Debug, Default)]
-pub struct PendingReclaims {
+pub(crate) struct PendingReclaims {
     sessions: BTreeSet<SessionId>,
     /// The highest inode numbers that were in use when the term began.
     inodes_before_term: LastInodes,
@@ -34,7 +34,7 @@ pub struct PendingReclaims {
 impl PendingReclaims {
     /// `sessions` are the sessions from earlier terms that may hold delegations. All entries of
     /// those terms must be applied.
-    pub fn new(namespace: &Namespace, sessions: BTreeSet<SessionId>) -> Self {
+    pub(crate) fn new(namespace: &Namespace, sessions: BTreeSet<SessionId>) -> Self {
         let count = if sessions.is_empty() { 0 } else { WRITE_DELEGATIONS_MAX };
         PendingReclaims {
             write_delegations: namespace.writers().take(count).collect(),
@@ -43,13 +43,13 @@ impl PendingReclaims {
         }
     }
 
-    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = SessionId> {
         self.sessions.iter().copied()
     }
 
     /// Called when the session has reclaimed or lost its delegations. Returns whether it was
     /// pending.
-    pub fn remove(&mut self, session: SessionId) -> bool {
+    pub(crate) fn remove(&mut self, session: SessionId) -> bool {
         let was_missing = self.sessions.remove(&session);
         if self.sessions.is_empty() {
             self.write_delegations.clear();
@@ -62,7 +62,11 @@ impl PendingReclaims {
     /// The operation is reevaluated when that session has reclaimed. Of several sessions, this
     /// picks the highest ID. IDs are random, so on average half of the others have reclaimed by
     /// then, and even thousands of sessions cause only a few reevaluations.
-    pub fn awaited(&self, by: SessionId, inos: impl Iterator<Item = InodeId>) -> Option<SessionId> {
+    pub(crate) fn awaited(
+        &self,
+        by: SessionId,
+        inos: impl Iterator<Item = InodeId>,
+    ) -> Option<SessionId> {
         let any_other = self.sessions.iter().rev().copied().find(|session| *session != by)?;
         let old = inos.filter(|ino| !self.inodes_before_term.precede(*ino));
         old.filter_map(|ino| match self.write_delegations.get(&ino) {
@@ -86,7 +90,7 @@ mod tests {
 
     impl PendingReclaims {
         /// Waits for `sessions`, with no exempt inodes.
-        pub fn of(sessions: impl IntoIterator<Item = SessionId>) -> Self {
+        pub(crate) fn of(sessions: impl IntoIterator<Item = SessionId>) -> Self {
             PendingReclaims {
                 sessions: sessions.into_iter().collect(),
                 ..PendingReclaims::default()

@@ -25,7 +25,7 @@ struct InspectedFile {
 }
 
 #[derive(Debug, Default)]
-pub struct Releases {
+pub(crate) struct Releases {
     /// The number of releases so far, which serves as a logical clock.
     clock: u64,
     files: BTreeMap<InodeId, InspectedFile>,
@@ -34,18 +34,18 @@ pub struct Releases {
 
 impl Releases {
     /// Whether a release may have followed a write that `writer` has buffered.
-    pub fn may_cover_writes(&self, writer: SessionId, ino: InodeId) -> bool {
+    pub(crate) fn may_cover_writes(&self, writer: SessionId, ino: InodeId) -> bool {
         let released = self.last_releases.get(&writer).copied().unwrap_or(0);
         self.files.get(&ino).is_none_or(|file| released > file.committed)
     }
 
     /// Called when an inspection finds the file without a write delegation.
-    pub fn on_committed(&mut self, ino: InodeId) {
+    pub(crate) fn on_committed(&mut self, ino: InodeId) {
         self.enforce_limit();
         self.files.entry(ino).or_default().committed = self.clock;
     }
 
-    pub fn on_applied(&mut self, session: SessionId, op: &Op) {
+    pub(crate) fn on_applied(&mut self, session: SessionId, op: &Op) {
         if self.files.is_empty() {
             return;
         }

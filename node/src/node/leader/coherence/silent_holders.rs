@@ -20,11 +20,11 @@ use crate::namespace::Namespace;
 use crate::node::io::Io;
 
 /// Waiting clients repeat their requests more often than this.
-pub const RETRY_GAP: Duration = limits::ATTEMPT_TIMEOUT.saturating_mul(3);
+pub(crate) const RETRY_GAP: Duration = limits::ATTEMPT_TIMEOUT.saturating_mul(3);
 
 /// Why a request cannot be answered while another session is silent.
 #[derive(Clone, Copy, Debug)]
-pub enum Need {
+pub(crate) enum Need {
     /// An inode on which that session has a write delegation or a lock delegation.
     Inode,
     Space,
@@ -33,7 +33,7 @@ pub enum Need {
 }
 
 /// For how long the session may be silent before it loses what others need.
-pub fn grace_period(io: &Io, namespace: &Namespace, session: SessionId) -> Duration {
+pub(crate) fn grace_period(io: &Io, namespace: &Namespace, session: SessionId) -> Duration {
     if let Some(chosen) = namespace.revoke_delay(session) {
         return chosen;
     }
@@ -49,26 +49,31 @@ pub fn grace_period(io: &Io, namespace: &Namespace, session: SessionId) -> Durat
 
 impl Leases {
     /// Like [`Self::silence`], but includes the time under earlier leaders.
-    pub fn total_silence(&self, io: &Io, session: SessionId) -> Duration {
+    pub(crate) fn total_silence(&self, io: &Io, session: SessionId) -> Duration {
         let expired_at = io.absent_clients.expired_at(session);
         let logged = expired_at.map(|at| io.now.since(at) + LEASE_EXPIRES_AFTER);
         self.silence(io.now, session).max(logged.unwrap_or_default())
     }
 
     /// How much longer others wait for a silent session.
-    pub fn grace_left(&self, io: &Io, namespace: &Namespace, session: SessionId) -> Duration {
+    pub(crate) fn grace_left(
+        &self,
+        io: &Io,
+        namespace: &Namespace,
+        session: SessionId,
+    ) -> Duration {
         grace_period(io, namespace, session).saturating_sub(self.total_silence(io, session))
     }
 
     /// Whether the session's lease and its grace period are over.
-    pub fn may_revoke(&self, io: &Io, namespace: &Namespace, session: SessionId) -> bool {
+    pub(crate) fn may_revoke(&self, io: &Io, namespace: &Namespace, session: SessionId) -> bool {
         self.is_expired(io.now, session)
             && self.total_silence(io, session) > grace_period(io, namespace, session)
     }
 
     /// Returns whether `holder` must now give up what `waiter` needs. If not, `waiter` is asked to
     /// keep waiting.
-    pub fn arbitrate(
+    pub(crate) fn arbitrate(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,
@@ -94,7 +99,7 @@ impl Leases {
 
     /// Like [`Self::arbitrate`], for a request that never takes anything away. It waits until the
     /// holder returns or its session ends.
-    pub fn await_return(
+    pub(crate) fn await_return(
         &mut self,
         io: &mut Io,
         namespace: &Namespace,
@@ -109,7 +114,7 @@ impl Leases {
     }
 
     /// Has `dfs status` show the wait, for as long as this call is repeated.
-    pub fn record_wait(&mut self, now: Time, holder: SessionId, left: Duration) {
+    pub(crate) fn record_wait(&mut self, now: Time, holder: SessionId, left: Duration) {
         let earlier = self.waits.insert(holder, Wait { last_request: now, until: now + left });
         if earlier.is_none_or(|wait| now.since(wait.last_request) > RETRY_GAP) {
             let seconds_left = left.as_secs();
@@ -118,7 +123,7 @@ impl Leases {
     }
 
     /// The silent sessions that others are waiting for, and the time left.
-    pub fn awaited(&self, now: Time) -> impl Iterator<Item = (SessionId, Duration)> {
+    pub(crate) fn awaited(&self, now: Time) -> impl Iterator<Item = (SessionId, Duration)> {
         self.waits.iter().filter_map(move |(&holder, wait)| {
             let is_current = now.since(wait.last_request) <= RETRY_GAP && now < wait.until;
             (is_current && self.is_expired(now, holder)).then(|| (holder, wait.until.since(now)))

@@ -19,7 +19,7 @@ use crate::node::replication::store::MetadataStore;
 
 impl Caching {
     /// The claims that must end before the session may use the inode.
-    pub fn claims_in_the_way(
+    pub(crate) fn claims_in_the_way(
         &self,
         namespace: &Namespace,
         session: SessionId,
@@ -35,7 +35,7 @@ impl Caching {
     /// Adjusts the recalls that an operation waits for. A request for a claim does not wait for
     /// those of other claimants, but for an exclusive claim. Any other operation also waits for all
     /// claims.
-    pub fn account_for_claims(
+    pub(crate) fn account_for_claims(
         &mut self,
         io: &mut Io,
         metadata: &mut MetadataStore,
@@ -72,7 +72,12 @@ impl Caching {
     }
 
     /// Resumes what need not wait any more, now that the session has taken or released a claim.
-    pub fn on_claim_changed(&mut self, namespace: &Namespace, session: SessionId, ino: InodeId) {
+    pub(crate) fn on_claim_changed(
+        &mut self,
+        namespace: &Namespace,
+        session: SessionId,
+        ino: InodeId,
+    ) {
         if namespace.has_store_claim(session, ino) {
             for other in namespace.store_claimants(ino) {
                 self.queue.stop_waiting(session, (other, claim_recall(ino)));

@@ -72,7 +72,7 @@ const FENCES: u32 = 2;
 
 /// The next action for a subtree operation.
 #[derive(Debug, PartialEq, Eq)]
-pub enum SubtreeAction {
+pub(crate) enum SubtreeAction {
     Wait,
     /// Recall these delegations.
     Recall(Vec<(SessionId, Recall)>),
@@ -81,7 +81,7 @@ pub enum SubtreeAction {
 
 /// The last and the applied log index.
 #[derive(Clone, Copy, Debug)]
-pub struct LogState {
+pub(crate) struct LogState {
     pub last: u64,
     pub applied: u64,
 }
@@ -89,7 +89,7 @@ pub struct LogState {
 /// An operation on the subtree at `directory`. `is_usage_sum` marks a usage sum, which need not be
 /// atomic.
 #[derive(Clone, Copy, Debug)]
-pub struct SubtreeOp {
+pub(crate) struct SubtreeOp {
     pub id: OpId,
     pub directory: InodeId,
     pub is_fork: bool,
@@ -186,7 +186,7 @@ impl Pending {
 
 /// All subtree operations in progress, and the changes that they block.
 #[derive(Debug, Default)]
-pub struct SubtreeOps {
+pub(crate) struct SubtreeOps {
     pending: BTreeMap<OpId, Pending>,
     /// Index of `pending`.
     by_directory: BTreeSet<(InodeId, OpId)>,
@@ -203,7 +203,7 @@ pub struct SubtreeOps {
 impl SubtreeOps {
     /// Whether the inode may be in a subtree that is being read or removed, or was removed. Such an
     /// inode must not be write-delegated.
-    pub fn may_contain(&self, namespace: &Namespace, ino: InodeId) -> bool {
+    pub(crate) fn may_contain(&self, namespace: &Namespace, ino: InodeId) -> bool {
         !self.pending.is_empty()
             && namespace
                 .is_in(ino, |ancestor| self.ops_on(ancestor).any(Pending::denies_delegations))
@@ -221,7 +221,7 @@ impl SubtreeOps {
     /// Blocks an operation that moves an inode into a fenced subtree, or changes a quiesced one.
     /// `moves` has (source, destination) pairs, and `changed` all inodes that it changes. Returns
     /// whether it is blocked.
-    pub fn block_conflicting(
+    pub(crate) fn block_conflicting(
         &mut self,
         namespace: &Namespace,
         id: OpId,
@@ -253,7 +253,7 @@ impl SubtreeOps {
 
     /// Decides a subtree operation's next action. `is_awaiting` means that it has pending recalls.
     /// `is_silent` selects the sessions that it need not wait for.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         namespace: &Namespace,
         subtree: SubtreeOp,
@@ -343,19 +343,19 @@ impl SubtreeOps {
     }
 
     /// Whether this is a subtree operation in progress.
-    pub fn is_pending(&self, id: OpId) -> bool {
+    pub(crate) fn is_pending(&self, id: OpId) -> bool {
         self.pending.contains_key(&id)
     }
 
     /// The expired sessions whose unflushed changes the fork lacks.
-    pub fn skipped_sessions(&self, id: OpId) -> Vec<SessionId> {
+    pub(crate) fn skipped_sessions(&self, id: OpId) -> Vec<SessionId> {
         let Some(pending) = self.pending.get(&id) else { return Vec::new() };
         let claimants = pending.claims.keys().map(|(_, session)| session);
         pending.silent.iter().chain(claimants).copied().collect()
     }
 
     /// Injected bug: skips the repeated scans.
-    pub fn skip_rescan(&mut self, id: OpId) {
+    pub(crate) fn skip_rescan(&mut self, id: OpId) {
         if let Some(pending) = self.pending.get_mut(&id) {
             (pending.fenced_at, pending.fences) = (Some(0), FENCES);
             pending.needs_rescan = false;
@@ -363,7 +363,7 @@ impl SubtreeOps {
     }
 
     /// Starts a round, and returns its number of log entries.
-    pub fn begin_round(&mut self, namespace: &Namespace, id: OpId) -> u32 {
+    pub(crate) fn begin_round(&mut self, namespace: &Namespace, id: OpId) -> u32 {
         let Some(pending) = self.pending.get_mut(&id) else { return 1 };
         if pending.round_entries > 0 {
             // Usage sums and removals build no image, so `is_disturbed` is always set for them, and
@@ -399,7 +399,7 @@ impl SubtreeOps {
     /// Called when a log entry has done part of the work. Returns whether it completed the round.
     /// The next round starts in a later iteration, because a sole voter applies entries immediately
     /// and would otherwise starve network I/O.
-    pub fn on_part_done(&mut self, id: OpId) -> bool {
+    pub(crate) fn on_part_done(&mut self, id: OpId) -> bool {
         let Some(pending) = self.pending.get_mut(&id) else { return false };
         pending.in_log = pending.in_log.saturating_sub(1);
         if pending.in_log == 0 {
@@ -409,14 +409,14 @@ impl SubtreeOps {
     }
 
     /// Called periodically. Reevaluates the waiting operations, to detect abandoned ones.
-    pub fn requeue_waiting(&mut self) {
+    pub(crate) fn requeue_waiting(&mut self) {
         let waiting = self.pending.iter().filter(|(_, pending)| pending.in_log == 0);
         self.unfinished.extend(waiting.map(|(id, _)| *id));
     }
 
     /// Called when the operation was applied, or never will be. Returns the operations that waited
     /// for it.
-    pub fn end(&mut self, id: OpId) -> BTreeSet<OpId> {
+    pub(crate) fn end(&mut self, id: OpId) -> BTreeSet<OpId> {
         self.blocked.remove(&id);
         self.unfinished.remove(&id);
         let Some(pending) = self.pending.remove(&id) else { return BTreeSet::new() };
@@ -426,12 +426,12 @@ impl SubtreeOps {
     }
 
     /// Whether an operation can resume in the next iteration.
-    pub fn has_unfinished(&self) -> bool {
+    pub(crate) fn has_unfinished(&self) -> bool {
         !self.unfinished.is_empty()
     }
 
     /// Called at the end of each event loop iteration. Returns the operations to resume.
-    pub fn end_iteration(&mut self, log: LogState) -> BTreeSet<OpId> {
+    pub(crate) fn end_iteration(&mut self, log: LogState) -> BTreeSet<OpId> {
         self.visits = 0;
         let mut ready = std::mem::take(&mut self.unfinished);
         let is_applied = |id: &OpId| {
@@ -443,7 +443,7 @@ impl SubtreeOps {
     }
 
     /// Asserts that the index and the lists agree with the table.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let indexed = self.pending.iter().map(|(id, pending)| (pending.directory, *id));
         assert_eq!(self.by_directory, indexed.collect::<BTreeSet<_>>(), "operations by directory");
         let mut waiting = self.awaiting_log.iter();
@@ -473,7 +473,7 @@ fn recalls_in(
 }
 
 /// The next recalls of what the matching sessions may have buffered in a subtree.
-pub fn recalls_from(
+pub(crate) fn recalls_from(
     namespace: &Namespace,
     directory: InodeId,
     matches: impl Fn(SessionId) -> bool,

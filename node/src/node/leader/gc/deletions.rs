@@ -24,7 +24,7 @@ struct Deletion {
 }
 
 /// A batch of deletions for one holder.
-pub struct DeletionRequest {
+pub(crate) struct DeletionRequest {
     pub holder: NodeId,
     /// How many times these deletions have been sent.
     pub attempts: u32,
@@ -33,7 +33,7 @@ pub struct DeletionRequest {
 
 /// The queue of scheduled deletions.
 #[derive(Default)]
-pub struct Deletions {
+pub(crate) struct Deletions {
     /// Ordered by due time; the number distinguishes deletions with equal times.
     queue: BTreeMap<(Time, u64), Deletion>,
     last_number: u64,
@@ -42,20 +42,20 @@ pub struct Deletions {
 
 impl Deletions {
     /// Schedules a deletion after a grace period that lets current readers finish.
-    pub fn add(&mut self, now: Time, holder: NodeId, item: (ChunkHash, UploadId)) {
+    pub(crate) fn add(&mut self, now: Time, holder: NodeId, item: (ChunkHash, UploadId)) {
         let grace = if now < self.hurried_until { HURRIED_GRACE } else { limits::DELETE_GRACE };
         self.insert(now + grace, Deletion { holder, item, attempts: 0 });
     }
 
     /// Called when a writer may have found the nodes full. Overwrites then proceed only as fast as
     /// the old data is deleted.
-    pub fn hurry(&mut self, now: Time) {
+    pub(crate) fn hurry(&mut self, now: Time) {
         self.hurried_until = now + limits::FULL_WAIT_MAX;
     }
 
     /// Called when the holder did not confirm these deletions. Schedules them again if they have
     /// been sent fewer than `ATTEMPTS_MAX` times.
-    pub fn retry(&mut self, now: Time, request: DeletionRequest) {
+    pub(crate) fn retry(&mut self, now: Time, request: DeletionRequest) {
         let DeletionRequest { holder, attempts, items } = request;
         if attempts < ATTEMPTS_MAX {
             items.into_iter().for_each(|item| {
@@ -71,12 +71,12 @@ impl Deletions {
         }
     }
 
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         self.queue.first_key_value().map_or(Time::NEVER, |(&(at, _), _)| at)
     }
 
     /// Removes and returns the deletions that are due, grouped by holder and number of attempts.
-    pub fn take_due(&mut self, now: Time) -> Vec<DeletionRequest> {
+    pub(crate) fn take_due(&mut self, now: Time) -> Vec<DeletionRequest> {
         let mut due: BTreeMap<(NodeId, u32), Vec<(ChunkHash, UploadId)>> = BTreeMap::new();
         while let Some(entry) = self.queue.first_entry().filter(|entry| entry.key().0 <= now) {
             let Deletion { holder, item, attempts } = entry.remove();
@@ -91,7 +91,7 @@ impl Deletions {
         requests
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.queue.len() <= DELETIONS_MAX);
     }
 }

@@ -18,7 +18,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(90);
 const SAMPLE_MAX: usize = limits::COMMAND_VISITS_MAX;
 
 #[derive(Default)]
-pub struct LeakCheck {
+pub(crate) struct LeakCheck {
     /// Inodes that were garbage at the last sample.
     sample: Vec<InodeId>,
     /// Inodes that were garbage at two or more samples in a row.
@@ -29,7 +29,7 @@ pub struct LeakCheck {
 }
 
 impl LeakCheck {
-    pub fn advance(&mut self, now: Time, namespace: &Namespace, open_files: &OpenFiles) {
+    pub(crate) fn advance(&mut self, now: Time, namespace: &Namespace, open_files: &OpenFiles) {
         // Take no sample until all sessions have reported their open files to this leader. Before
         // its report, a session may have any file open.
         if now < self.next_sample
@@ -49,12 +49,12 @@ impl LeakCheck {
         }
     }
 
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.next_sample = self.next_sample + pause;
     }
 
     /// A lower bound on the number of leaked inodes.
-    pub fn leaked(&self, namespace: &Namespace) -> u64 {
+    pub(crate) fn leaked(&self, namespace: &Namespace) -> u64 {
         self.overdue.iter().filter(|ino| namespace.is_orphan(**ino)).count() as u64
     }
 }

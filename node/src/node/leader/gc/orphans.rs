@@ -57,7 +57,7 @@ const SMALL_FILE_CHARGE: usize = 8 * limits::INLINE_KEPT_BYTES_MAX;
 
 /// Decides when orphans and truncated data are freed.
 #[derive(Debug, Default)]
-pub struct Orphans {
+pub(crate) struct Orphans {
     /// Grace periods of recently unlinked inodes: a client that already looked up such an inode may
     /// still open it.
     grace_until: BTreeMap<InodeId, Time>,
@@ -85,7 +85,7 @@ pub struct Orphans {
 impl Orphans {
     /// Called when the inode loses its last link. Returns whether the inode qualifies for a grace
     /// period. If it does not, the caller should start a task round to free the inode.
-    pub fn on_orphaned(&mut self, now: Time, namespace: &Namespace, ino: InodeId) -> bool {
+    pub(crate) fn on_orphaned(&mut self, now: Time, namespace: &Namespace, ino: InodeId) -> bool {
         let has_grace_period = has_space(namespace) || is_small(namespace, ino);
         if has_grace_period && self.grace_until.len() < GRACES_MAX {
             self.grace_until.insert(ino, now + limits::REAP_GRACE);
@@ -94,7 +94,7 @@ impl Orphans {
     }
 
     /// Lets the inode be freed as soon as it is closed.
-    pub fn cancel_grace(&mut self, ino: InodeId) {
+    pub(crate) fn cancel_grace(&mut self, ino: InodeId) {
         self.grace_until.remove(&ino);
     }
 
@@ -170,7 +170,7 @@ impl Orphans {
     /// Whether an orphan is about to be freed from a quota that the operation is charged to. Small
     /// files count only if the operation may then fit. Otherwise, lock file churn would delay every
     /// `EDQUOT` until the deadline.
-    pub fn will_free_quota(
+    pub(crate) fn will_free_quota(
         &self,
         namespace: &Namespace,
         caching: &Caching,
@@ -233,7 +233,7 @@ impl Orphans {
     }
 
     /// Called periodically. Proposes to free a bounded batch of garbage.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         io: &Io,
         metadata: &mut MetadataStore,
@@ -333,12 +333,12 @@ impl Orphans {
 
     /// Extends the grace periods by the time for which this process was paused, because no client
     /// could report an open meanwhile.
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.grace_until.values_mut().for_each(|until| *until = *until + pause);
         self.partitioned.on_pause(pause);
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.grace_until.len() <= GRACES_MAX);
     }
 }
@@ -367,7 +367,7 @@ fn missing_blocks(namespace: &Namespace, op: &Op, blocks_left: u64) -> u64 {
 }
 
 /// Whether this is an open, unlinked file that its quota does not count yet.
-pub fn needs_charge(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
+pub(crate) fn needs_charge(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
     namespace.is_uncharged_orphan(ino) && open_files.is_open(ino)
 }
 
@@ -379,7 +379,7 @@ fn trimmable(namespace: &Namespace) -> impl Iterator<Item = InodeId> {
 /// Whether the inode is open. For a fork (a copy-on-write copy of a directory), also checks the
 /// inodes that it still shares with its source, because freeing the fork would invalidate their
 /// inode numbers.
-pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
+pub(crate) fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) -> bool {
     open_files.is_open(ino)
         || namespace.shared_inode_range(ino).is_some_and(|all| open_files.is_any_open(all))
 }
@@ -387,7 +387,11 @@ pub fn is_any_open(namespace: &Namespace, open_files: &OpenFiles, ino: InodeId) 
 /// Whether enough space will soon be freed that a rejected client should retry. For a chunk write,
 /// freeing a few small files is not enough. Otherwise, lock file churn in a full cluster would
 /// delay every `ENOSPC` until the deadline.
-pub fn expects_space(namespace: &Namespace, open_files: &OpenFiles, command: &Command) -> bool {
+pub(crate) fn expects_space(
+    namespace: &Namespace,
+    open_files: &OpenFiles,
+    command: &Command,
+) -> bool {
     let needed: usize = match command {
         Command::Request {
             op: Op::Write { chunks, .. } | Op::WriteIf(WriteIf { chunks, .. }),

@@ -29,7 +29,7 @@ struct Grace {
 
 /// The sessions whose delegations were voided, and that have not reclaimed since.
 #[derive(Debug, Default)]
-pub struct PartitionedSessions {
+pub(crate) struct PartitionedSessions {
     /// `None` once the grace period is over.
     sessions: BTreeMap<SessionId, Option<Grace>>,
     /// No orphan waits while space is short.
@@ -38,7 +38,7 @@ pub struct PartitionedSessions {
 
 impl PartitionedSessions {
     /// Starts and ends grace periods. Must be called before any orphan is freed.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         io: &Io,
         namespace: &Namespace,
@@ -65,7 +65,7 @@ impl PartitionedSessions {
     }
 
     /// Whether such a session may have the orphan open, or a file that is freed with it.
-    pub fn may_have_open(
+    pub(crate) fn may_have_open(
         &self,
         namespace: &Namespace,
         delegations: &DelegationTable,
@@ -80,7 +80,7 @@ impl PartitionedSessions {
             })
     }
 
-    pub fn on_pause(&mut self, pause: Duration) {
+    pub(crate) fn on_pause(&mut self, pause: Duration) {
         self.sessions.values_mut().flatten().for_each(|grace| grace.until = grace.until + pause);
     }
 }

@@ -35,13 +35,13 @@ struct Removal {
 
 /// The removals that wait for garbage collection.
 #[derive(Default)]
-pub struct Removals {
+pub(crate) struct Removals {
     waiting: Vec<Removal>,
 }
 
 impl Removals {
     /// Called when a client has removed a directory. Returns whether the removal has to wait.
-    pub fn on_removed(&mut self, now: Time, namespace: &Namespace, root: InodeId) -> bool {
+    pub(crate) fn on_removed(&mut self, now: Time, namespace: &Namespace, root: InodeId) -> bool {
         if self.waiting.len() >= WAITING_MAX {
             return false;
         }
@@ -57,13 +57,13 @@ impl Removals {
 
     /// If the log entry at `index` is a waiting removal, returns true and leaves the reply to
     /// [`Self::advance`]. Otherwise the caller must reply.
-    pub fn delay_reply(&mut self, index: u64, reply_to: ReplyTo) -> bool {
+    pub(crate) fn delay_reply(&mut self, index: u64, reply_to: ReplyTo) -> bool {
         let removal = self.waiting.last_mut().filter(|removal| removal.index == index);
         removal.map(|removal| removal.reply_to = Some(reply_to)).is_some()
     }
 
     /// Called in each round of leader tasks. Answers the removals that are complete or overdue.
-    pub fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
+    pub(crate) fn advance(&mut self, io: &mut Io, metadata: &mut MetadataStore) {
         self.waiting.retain_mut(|removal| {
             while removal.directories.pop_if(|ino| !metadata.namespace.exists(*ino)).is_some() {}
             let is_done = removal.directories.is_empty() || io.now >= removal.deadline;

@@ -20,7 +20,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The limits on space that quotas do not count.
 #[derive(Default)]
-pub struct UncountedSpace {
+pub(crate) struct UncountedSpace {
     removed_trees: RemovedTrees,
     pub waste: WasteLimits,
     next_refresh: Time,
@@ -28,18 +28,18 @@ pub struct UncountedSpace {
 
 impl UncountedSpace {
     /// Checks an operation that is about to be proposed.
-    pub fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
+    pub(crate) fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         self.waste.check(namespace, op)?;
         self.removed_trees.admit(namespace, op)
     }
 
     /// Whether all changes to the inode must pass through [`Self::admit`].
-    pub fn denies_delegation(&self, namespace: &Namespace, ino: InodeId) -> bool {
+    pub(crate) fn denies_delegation(&self, namespace: &Namespace, ino: InodeId) -> bool {
         self.waste.denies_delegation(namespace, ino) || namespace.former_quota(ino).is_some()
     }
 
     /// Updates the limits. Returns the quotas whose write delegations must be recalled.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         now: Time,
         namespace: &Namespace,

@@ -19,7 +19,7 @@ const GROWN_MAX: usize = 1024;
 
 /// The inodes that have grown since their subtree was removed.
 #[derive(Default)]
-pub struct RemovedTrees {
+pub(crate) struct RemovedTrees {
     /// By quota and inode: the most blocks that the inode has after its latest admitted change.
     blocks: BTreeMap<InodeId, BTreeMap<InodeId, u64>>,
 }
@@ -27,7 +27,7 @@ pub struct RemovedTrees {
 impl RemovedTrees {
     /// Checks an operation, and records the growth that it may cause. Errors: `QuotaExceeded`,
     /// `NotFound`.
-    pub fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
+    pub(crate) fn admit(&mut self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let (ino, bytes) = match op {
             Op::Write { ino, patches, .. } | Op::WriteIf(WriteIf { ino, patches, .. }) => {
                 let lengths = patches.iter().map(|patch| patch.length.max(PAGE_BYTES));
@@ -69,7 +69,7 @@ impl RemovedTrees {
     }
 
     /// Called periodically. Forgets the inodes that are no longer in a removed subtree.
-    pub fn refresh(&mut self, namespace: &Namespace) {
+    pub(crate) fn refresh(&mut self, namespace: &Namespace) {
         self.blocks.retain(|quota, grown| {
             grown.retain(|ino, _| namespace.former_quota(*ino) == Some(*quota));
             !grown.is_empty()

@@ -50,7 +50,7 @@ impl Restriction {
 
 /// The measurements of waste, and the restrictions that follow from them.
 #[derive(Default)]
-pub struct WasteLimits {
+pub(crate) struct WasteLimits {
     /// The chunk bytes added under each quota since its last scan began.
     written: BTreeMap<InodeId, u64>,
     /// At most one scan per quota. They take turns.
@@ -66,7 +66,7 @@ fn quota_size(namespace: &Namespace, quota: InodeId) -> Option<u64> {
 
 impl WasteLimits {
     /// Called when an operation has succeeded.
-    pub fn on_applied(&mut self, namespace: &Namespace, op: &Op) {
+    pub(crate) fn on_applied(&mut self, namespace: &Namespace, op: &Op) {
         let length = |chunks: &[ChunkClaim]| chunks.iter().map(|new| u64::from(new.length)).sum();
         let mut count = |ino, bytes| self.count_written(namespace, ino, bytes);
         match op {
@@ -108,7 +108,7 @@ impl WasteLimits {
     }
 
     /// Called periodically. Forgets removed quotas, and measures the restricted ones again.
-    pub fn refresh(&mut self, namespace: &Namespace) {
+    pub(crate) fn refresh(&mut self, namespace: &Namespace) {
         self.written.retain(|quota, _| namespace.has_quota(*quota));
         self.refreshes += 1;
         let scans_all = self.refreshes.is_multiple_of(REFRESHES_PER_SCAN);
@@ -120,12 +120,12 @@ impl WasteLimits {
     }
 
     /// When [`Self::advance`] has to be called next.
-    pub fn next_deadline(&self) -> Time {
+    pub(crate) fn next_deadline(&self) -> Time {
         if self.scans.is_empty() { Time::NEVER } else { self.next_step }
     }
 
     /// Continues the scans. Returns the quotas whose write delegations must be recalled.
-    pub fn advance(
+    pub(crate) fn advance(
         &mut self,
         now: Time,
         namespace: &Namespace,
@@ -166,13 +166,13 @@ impl WasteLimits {
         self.strictest(namespace.quotas_of(&[ino]).into_iter().chain(namespace.former_quota(ino)))
     }
 
-    pub fn denies_delegation(&self, namespace: &Namespace, ino: InodeId) -> bool {
+    pub(crate) fn denies_delegation(&self, namespace: &Namespace, ino: InodeId) -> bool {
         !self.restrictions.is_empty() && self.restriction_on(namespace, ino).is_some()
     }
 
     /// Errors: `QuotaExceeded`; `Busy`, which makes a client compact the slots and retry; or
     /// `NotSupported`, which makes the kernel copy the bytes instead of sharing their chunk.
-    pub fn check(&self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
+    pub(crate) fn check(&self, namespace: &Namespace, op: &Op) -> Result<(), Status> {
         let restriction = match op {
             _ if self.restrictions.is_empty() => None,
             Op::Write { ino, .. } | Op::WriteIf(WriteIf { ino, .. }) | Op::Copy { to: ino, .. } => {

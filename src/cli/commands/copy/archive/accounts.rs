@@ -10,16 +10,16 @@ const CACHED_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Account {
+pub(crate) enum Account {
     User,
     Group,
 }
 
 #[derive(Default)]
-pub struct Accounts(HashMap<(Account, String), Option<u32>>);
+pub(crate) struct Accounts(HashMap<(Account, String), Option<u32>>);
 
 impl Accounts {
-    pub fn id(&mut self, kind: Account, name: &[u8]) -> Option<u32> {
+    pub(crate) fn id(&mut self, kind: Account, name: &[u8]) -> Option<u32> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) {
             return None;
         }

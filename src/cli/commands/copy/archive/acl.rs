@@ -12,7 +12,7 @@ const TEXT_BYTES_MAX: usize = 64 << 10;
 
 /// Returns the value of the ACL's extended attribute, and the names of unknown accounts, whose
 /// entries are left out. Returns `None` on invalid syntax. The cluster validates the rest.
-pub fn from_text(text: &[u8], accounts: &mut Accounts) -> Option<(Bytes, Vec<String>)> {
+pub(crate) fn from_text(text: &[u8], accounts: &mut Accounts) -> Option<(Bytes, Vec<String>)> {
     if text.len() > TEXT_BYTES_MAX {
         return None;
     }
@@ -55,7 +55,7 @@ pub fn from_text(text: &[u8], accounts: &mut Accounts) -> Option<(Bytes, Vec<Str
     Some((Acl::encode(&entries).into(), unknown))
 }
 
-pub fn to_text(acl: &Acl) -> String {
+pub(crate) fn to_text(acl: &Acl) -> String {
     let entries = acl.entries().iter().map(|&Entry { tag, id, permissions }| {
         let word = match tag {
             Tag::Owner | Tag::User => "user",

@@ -65,7 +65,7 @@ impl Format {
 
 /// Returns the uncompressed content of `input`. The last checksum is verified only if the result
 /// is read to its end.
-pub fn decompress<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub(crate) fn decompress<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::new();
     input.by_ref().take(BLOCK as u64).read_to_end(&mut start)?;
     let format = Format::detect(&start)?;

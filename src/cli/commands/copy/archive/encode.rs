@@ -26,7 +26,7 @@ const ID_MAX: u64 = 0o7777777;
 const SIZE_MAX: u64 = 0o77777777777;
 
 /// How the content of a member is stored.
-pub enum Stored<'a> {
+pub(crate) enum Stored<'a> {
     Whole,
     /// Only these ranges, which come from [`align_to_blocks`].
     Sparse(&'a [ByteRange]),
@@ -36,7 +36,7 @@ pub enum Stored<'a> {
 
 /// Widens the data ranges of a file to whole blocks. GNU tar expects each range to be padded to a
 /// block boundary, while other readers expect no padding. Whole blocks satisfy both.
-pub fn align_to_blocks(ranges: &[ByteRange], size: u64) -> Vec<ByteRange> {
+pub(crate) fn align_to_blocks(ranges: &[ByteRange], size: u64) -> Vec<ByteRange> {
     let mut aligned: Vec<ByteRange> = Vec::new();
     for range in ranges.iter().filter(|range| range.offset < size) {
         let offset = range.offset - range.offset % BLOCK as u64;
@@ -50,7 +50,7 @@ pub fn align_to_blocks(ranges: &[ByteRange], size: u64) -> Vec<ByteRange> {
 }
 
 /// Writes everything that precedes the data of a member.
-pub fn write_headers(
+pub(crate) fn write_headers(
     out: &mut impl Write,
     path: &Path,
     metadata: &EntryMetadata,

@@ -4,27 +4,27 @@ use std::io;
 
 use tar::Header;
 
-pub const BLOCK: usize = 512;
+pub(crate) const BLOCK: usize = 512;
 
 /// Member types that the `tar` crate has no name for. All but the last are GNU extensions.
-pub const DUMPED_DIRECTORY: u8 = b'D';
-pub const CONTINUED_FILE: u8 = b'M';
-pub const VOLUME_LABEL: u8 = b'V';
-pub const SOLARIS_PAX_HEADER: u8 = b'X';
+pub(crate) const DUMPED_DIRECTORY: u8 = b'D';
+pub(crate) const CONTINUED_FILE: u8 = b'M';
+pub(crate) const VOLUME_LABEL: u8 = b'V';
+pub(crate) const SOLARIS_PAX_HEADER: u8 = b'X';
 
 const CHECKSUM: std::ops::Range<usize> = 148..156;
 const MAGIC_AND_VERSION: std::ops::Range<usize> = 257..265;
 
-pub fn invalid(reason: impl Into<String>) -> io::Error {
+pub(crate) fn invalid(reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.into())
 }
 
-pub fn bad_number(name: &str) -> io::Error {
+pub(crate) fn bad_number(name: &str) -> io::Error {
     invalid(format!("the {name} in the archive is invalid or out of range"))
 }
 
 /// Returns the block as a header if its checksum matches.
-pub fn parse(block: &[u8; BLOCK]) -> Option<Header> {
+pub(crate) fn parse(block: &[u8; BLOCK]) -> Option<Header> {
     let expected: i32 = field_number("checksum", &block[CHECKSUM]).ok()??;
     let mut header = Header::from_byte_slice(block).clone();
     let bytes = header.as_mut_bytes();
@@ -43,12 +43,12 @@ pub fn parse(block: &[u8; BLOCK]) -> Option<Header> {
 }
 
 /// Returns the zeros that pad `length` to a block boundary.
-pub fn padding(length: u64) -> &'static [u8] {
+pub(crate) fn padding(length: u64) -> &'static [u8] {
     &[0; BLOCK][..(length.wrapping_neg() % BLOCK as u64) as usize]
 }
 
 /// Parses a numeric header field, octal or base-256, as GNU tar does. `None` if it is blank.
-pub fn field_number<T: TryFrom<i128>>(name: &str, field: &[u8]) -> io::Result<Option<T>> {
+pub(crate) fn field_number<T: TryFrom<i128>>(name: &str, field: &[u8]) -> io::Result<Option<T>> {
     // Skip a leading NUL: in old archives, the previous field's terminator may spill into this
     // field.
     let value = match field.strip_prefix(b"\0").unwrap_or(field).trim_ascii_start() {

@@ -22,7 +22,10 @@ use crate::tree::metadata::EntryMetadata;
 
 /// Returns the member's metadata, and a message for each attribute that is unusable. Fails if the
 /// member cannot be stored at all.
-pub fn parse(member: &Member, accounts: &mut Accounts) -> io::Result<(EntryMetadata, Vec<String>)> {
+pub(crate) fn parse(
+    member: &Member,
+    accounts: &mut Accounts,
+) -> io::Result<(EntryMetadata, Vec<String>)> {
     let fields = member.header.as_old();
     let mut defects = Vec::from_iter(member.defect.clone());
     let kind = kind(member)?;

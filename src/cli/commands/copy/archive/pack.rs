@@ -33,7 +33,7 @@ const HOLE_BYTES_MIN: u64 = 8 << 20;
 
 /// How to store files with holes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Holes {
+pub(crate) enum Holes {
     /// As sparse members if that saves at least [`HOLE_BYTES_MIN`], and otherwise with zeros.
     Auto,
     Sparse,
@@ -67,7 +67,12 @@ struct Packer<'a, W: Write> {
 }
 
 /// Archives `path` to the file `target`, or to standard output for `-`.
-pub fn run(store: &Store, path: &TreePath, target: &Path, holes: Holes) -> Result<(), Failure> {
+pub(crate) fn run(
+    store: &Store,
+    path: &TreePath,
+    target: &Path,
+    holes: Holes,
+) -> Result<(), Failure> {
     let found = store.find(path)?;
     if target == Path::new("-") {
         let out = io::BufWriter::with_capacity(1 << 20, io::stdout().lock());

@@ -12,45 +12,45 @@ use super::header::{bad_number, invalid};
 /// Maximum number of distinct keys in a header. No inode can have this many extended attributes.
 const KEYS_MAX: usize = 1 << 15;
 
-pub type RecordMap = BTreeMap<Vec<u8>, Vec<u8>>;
+pub(crate) type RecordMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The records that apply to one member.
 #[derive(Default)]
-pub struct Records {
+pub(crate) struct Records {
     pub local: RecordMap,
     pub global: Rc<RecordMap>,
 }
 
 impl Records {
     /// An empty value counts as absent: it is how a member cancels a global record.
-    pub fn get(&self, key: &str) -> Option<&[u8]> {
+    pub(crate) fn get(&self, key: &str) -> Option<&[u8]> {
         let value = self.local.get(key.as_bytes()).or_else(|| self.global.get(key.as_bytes()))?;
         Some(&value[..]).filter(|value| !value.is_empty())
     }
 
-    pub fn number<T: TryFrom<i128>>(&self, key: &str) -> io::Result<Option<T>> {
+    pub(crate) fn number<T: TryFrom<i128>>(&self, key: &str) -> io::Result<Option<T>> {
         self.get(key).map(|text| decimal(text).ok_or_else(|| bad_number(key))).transpose()
     }
 
-    pub fn time(&self, key: &str) -> io::Result<Option<Timestamp>> {
+    pub(crate) fn time(&self, key: &str) -> io::Result<Option<Timestamp>> {
         let parse = |text| parse_time(std::str::from_utf8(text).ok()?);
         self.get(key).map(|text| parse(text).ok_or_else(|| bad_number(key))).transpose()
     }
 
     /// Returns the records whose keys start with `prefix`, with the prefix removed from each key.
-    pub fn with_prefix(&self, prefix: &str) -> BTreeMap<&[u8], &[u8]> {
+    pub(crate) fn with_prefix(&self, prefix: &str) -> BTreeMap<&[u8], &[u8]> {
         let all = self.global.iter().chain(&self.local);
         all.filter_map(|(key, value)| Some((key.strip_prefix(prefix.as_bytes())?, &value[..])))
             .collect()
     }
 }
 
-pub fn decimal<T: TryFrom<i128>>(text: &[u8]) -> Option<T> {
+pub(crate) fn decimal<T: TryFrom<i128>>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse::<i128>().ok()?.try_into().ok()
 }
 
 /// Adds the records in `text` to `records`, up to the first malformed one.
-pub fn parse(mut text: &[u8], records: &mut RecordMap) -> io::Result<()> {
+pub(crate) fn parse(mut text: &[u8], records: &mut RecordMap) -> io::Result<()> {
     // Some writers include padding in the size of the header.
     while text.first().is_some_and(|byte| *byte != 0) {
         let (key, value) = take_record(&mut text).ok_or_else(|| invalid("malformed pax header"))?;
@@ -82,7 +82,7 @@ fn take_record<'t>(text: &mut &'t [u8]) -> Option<(&'t [u8], &'t [u8])> {
 }
 
 /// Encodes a pax record. Its length prefix counts its own digits.
-pub fn encode(key: &[u8], value: &[u8]) -> Vec<u8> {
+pub(crate) fn encode(key: &[u8], value: &[u8]) -> Vec<u8> {
     let rest = key.len() + value.len() + " =\n".len();
     let mut length = rest;
     while length != rest + length.to_string().len() {

@@ -20,7 +20,7 @@ const PERMISSION_BITS: u16 = 0o777;
 /// from this state, as with tar, which sets a directory's metadata only after extracting its
 /// contents.
 #[derive(Clone)]
-pub struct DirectoryAccess {
+pub(crate) struct DirectoryAccess {
     pub mode: u16,
     pub owner: (u32, u32),
     pub default_acl: Option<Rc<Acl>>,
@@ -28,24 +28,24 @@ pub struct DirectoryAccess {
 
 /// The user who extracts the archive.
 #[derive(Clone, Copy)]
-pub struct Caller {
+pub(crate) struct Caller {
     uid: u32,
     gid: u32,
     umask: u16,
 }
 
 impl Caller {
-    pub fn current() -> Self {
+    pub(crate) fn current() -> Self {
         let (uid, gid, umask) = ids_and_umask();
         Caller { uid, gid, umask }
     }
 
-    pub fn is_root(self) -> bool {
+    pub(crate) fn is_root(self) -> bool {
         self.uid == 0
     }
 
     /// Returns the reason to skip an extended attribute, or `None` if it should be restored.
-    pub fn skip_reason(self, name: &XattrName) -> Option<&'static str> {
+    pub(crate) fn skip_reason(self, name: &XattrName) -> Option<&'static str> {
         match name.class() {
             _ if name.as_bytes() == b"security.selinux" => Some("each machine assigns its own"),
             Ok(XattrClass::Trusted | XattrClass::Security) if !self.is_root() => {
@@ -57,7 +57,7 @@ impl Caller {
     }
 
     /// Returns the mode, owner and default ACL that `mkdir` in `parent` would give a directory.
-    pub fn mkdir(self, parent: &DirectoryAccess) -> DirectoryAccess {
+    pub(crate) fn mkdir(self, parent: &DirectoryAccess) -> DirectoryAccess {
         let set_group = parent.mode & SET_GROUP_ID;
         let allowed = parent.default_acl.as_ref().map_or(!self.umask, |acl| acl.apply_to_mode(0));
         DirectoryAccess {
@@ -68,7 +68,7 @@ impl Caller {
     }
 
     /// Adjusts the archive's metadata for a new entry in `parent`.
-    pub fn adjust_new(self, metadata: &mut EntryMetadata, parent: &DirectoryAccess) {
+    pub(crate) fn adjust_new(self, metadata: &mut EntryMetadata, parent: &DirectoryAccess) {
         let is_symlink = matches!(metadata.kind, NewKind::Symlink { .. });
         if !self.is_root() {
             let DirectoryAccess { mode, owner, .. } = self.mkdir(parent);
@@ -94,12 +94,12 @@ impl Caller {
         }
     }
 
-    pub fn may_change(self, directory: &DirectoryAccess) -> bool {
+    pub(crate) fn may_change(self, directory: &DirectoryAccess) -> bool {
         self.is_root() || directory.owner.0 == self.uid
     }
 
     /// Adjusts the archive's metadata for a directory that already exists.
-    pub fn adjust_existing(self, metadata: &mut EntryMetadata, current: &DirectoryAccess) {
+    pub(crate) fn adjust_existing(self, metadata: &mut EntryMetadata, current: &DirectoryAccess) {
         if !self.is_root() {
             metadata.owner = current.owner;
             metadata.mode &= PERMISSION_BITS & !self.umask;
@@ -108,6 +108,6 @@ impl Caller {
     }
 }
 
-pub fn has_acl(metadata: &EntryMetadata) -> bool {
+pub(crate) fn has_acl(metadata: &EntryMetadata) -> bool {
     metadata.xattrs.iter().any(|(name, _)| [ACCESS_ACL, DEFAULT_ACL].contains(&name.as_bytes()))
 }

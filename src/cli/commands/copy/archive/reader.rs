@@ -21,14 +21,14 @@ use crate::failure::error_text;
 /// map.
 const EXTENSION_BYTES_MAX: u64 = 8 << 20;
 
-pub enum Item {
+pub(crate) enum Item {
     Member(Box<Member>),
     /// Describes a part of the archive that had to be skipped.
     Skipped(String),
 }
 
 /// An archive member, with its extension headers applied.
-pub struct Member {
+pub(crate) struct Member {
     pub header: Header,
     pub path: Vec<u8>,
     pub link: Vec<u8>,
@@ -70,7 +70,7 @@ impl Read for Source<'_> {
     }
 }
 
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     /// Limited to the unread data of the current member.
     data: io::Take<Source<'a>>,
     /// The unread ranges of the current member.
@@ -86,7 +86,7 @@ fn truncated() -> io::Error {
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(input: impl Read + 'a) -> io::Result<Self> {
+    pub(crate) fn new(input: impl Read + 'a) -> io::Result<Self> {
         Ok(Reader {
             data: Source { input: decompress(input)?, offset: 0, error: None }.take(0),
             map: DataMap::default(),
@@ -98,7 +98,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the next item, or `None` at the end. Skips any unread data of the previous member.
     /// After an error, the rest of the archive is unreadable.
-    pub fn next(&mut self) -> io::Result<Option<Item>> {
+    pub(crate) fn next(&mut self) -> io::Result<Option<Item>> {
         let mut extensions: Option<Extensions> = None;
         while !self.has_ended {
             self.skip_data()?;
@@ -186,13 +186,13 @@ impl<'a> Reader<'a> {
     }
 
     /// The number of unread data ranges in the current member.
-    pub fn ranges(&self) -> usize {
+    pub(crate) fn ranges(&self) -> usize {
         self.map.ranges.len()
     }
 
     /// Reads the current member up to the next hole or 1 MiB boundary. Returns the file offset and
     /// the data, or `None` at the end of the member or after an error.
-    pub fn read_piece(&mut self) -> Option<io::Result<(u64, Bytes)>> {
+    pub(crate) fn read_piece(&mut self) -> Option<io::Result<(u64, Bytes)>> {
         let range = self.map.ranges.front_mut()?;
         let offset = range.offset;
         let length = (limits::SLOT_BYTES - offset % limits::SLOT_BYTES).min(range.length);

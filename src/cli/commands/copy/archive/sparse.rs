@@ -20,7 +20,7 @@ const IS_CONTINUED: usize = 21 * 2 * FIELD_BYTES;
 
 /// Where the data of a member belongs in its file.
 #[derive(Default)]
-pub struct DataMap {
+pub(crate) struct DataMap {
     /// The file size, including holes.
     pub size: u64,
     /// Nonempty ranges in ascending order. The archive stores their data back to back.
@@ -34,7 +34,7 @@ fn malformed() -> io::Error {
 impl DataMap {
     /// Reads the map of a member. `data` starts after the header, and is limited to the member's
     /// stored size. Afterwards, it holds exactly the data of the ranges.
-    pub fn read(
+    pub(crate) fn read(
         header: &Header,
         records: &Records,
         data: &mut io::Take<impl Read>,

@@ -39,7 +39,7 @@ const NO_SPACE_ENTRIES_MAX: usize = 100;
 const SYMLINKS_MAX: usize = 40;
 
 /// Why a member was not stored.
-pub enum Error {
+pub(crate) enum Error {
     /// Only this member failed; extraction continues.
     Member(String),
     Fatal(Failure),
@@ -78,7 +78,7 @@ enum Entry {
 type Key = (InodeId, Name);
 
 /// A resolved path, whose last component need not exist.
-pub struct Place<'p> {
+pub(crate) struct Place<'p> {
     parent: Directory,
     name: Name,
     display_path: &'p str,
@@ -103,7 +103,7 @@ impl Place<'_> {
 
 /// What [`Target::resolve`] does about missing directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Missing {
+pub(crate) enum Missing {
     Create,
     Fail,
 }
@@ -113,7 +113,7 @@ struct StagedFile {
     size: u64,
 }
 
-pub struct Target<'a> {
+pub(crate) struct Target<'a> {
     client: &'a Client,
     caller: Caller,
     writer: StagedWriter<'a>,
@@ -143,7 +143,11 @@ pub struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    pub fn new(client: &'a Client, caller: Caller, root: Attributes) -> Result<Self, Status> {
+    pub(crate) fn new(
+        client: &'a Client,
+        caller: Caller,
+        root: Attributes,
+    ) -> Result<Self, Status> {
         Ok(Target {
             client,
             caller,
@@ -167,7 +171,7 @@ impl<'a> Target<'a> {
 
     /// Resolves all but the last component of a path. Follows symbolic links as long as they stay
     /// inside the target, like `RESOLVE_BENEATH` in openat2(2). Returns `None` for the empty path.
-    pub fn resolve<'p>(
+    pub(crate) fn resolve<'p>(
         &mut self,
         path: &[Name],
         missing: Missing,
@@ -291,7 +295,7 @@ impl<'a> Target<'a> {
 
     /// Creates a directory, or updates the metadata of an existing one. Replaces a non-directory.
     /// Without a `place`, the directory is the target itself.
-    pub fn add_directory(
+    pub(crate) fn add_directory(
         &mut self,
         place: Option<&Place>,
         display_path: &str,
@@ -332,7 +336,7 @@ impl<'a> Target<'a> {
 
     /// Adds a non-directory, replacing anything but a non-empty directory. If `linked` is given,
     /// the new entry is a hard link to the file currently at `linked`.
-    pub fn add_file(
+    pub(crate) fn add_file(
         &mut self,
         place: &Place,
         mut metadata: EntryMetadata,
@@ -392,7 +396,7 @@ impl<'a> Target<'a> {
     }
 
     /// Records that the member for `place` was not stored.
-    pub fn mark_failed(&mut self, place: &Place) {
+    pub(crate) fn mark_failed(&mut self, place: &Place) {
         self.failed.insert(place.key());
     }
 
@@ -404,7 +408,7 @@ impl<'a> Target<'a> {
     }
 
     /// Flushes, publishes and evicts as the limits require. Call this between members.
-    pub fn enforce_limits(&mut self) -> Result<(), Failure> {
+    pub(crate) fn enforce_limits(&mut self) -> Result<(), Failure> {
         if self.writer.is_full() || self.batch_bytes >= BATCH_BYTES_MAX {
             self.flush()?;
         }
@@ -420,7 +424,7 @@ impl<'a> Target<'a> {
     }
 
     /// Creates the current batch, which consumes the content of its files.
-    pub fn flush(&mut self) -> Result<(), Failure> {
+    pub(crate) fn flush(&mut self) -> Result<(), Failure> {
         self.batch_bytes = 0;
         let outcomes = self.writer.stage(|bytes| self.progress.add(0, bytes))?;
         for (key, outcome) in self.batch.drain(..).zip(outcomes) {
@@ -434,7 +438,7 @@ impl<'a> Target<'a> {
     }
 
     /// Moves all staged entries into place.
-    pub fn publish(&mut self) -> Result<(), Failure> {
+    pub(crate) fn publish(&mut self) -> Result<(), Failure> {
         self.flush()?;
         // Directories get their metadata before they become visible. Otherwise a killed run would
         // leave them accessible only to their owner, and the next run would not repair those that
@@ -473,19 +477,19 @@ impl<'a> Target<'a> {
     }
 
     /// Discards anything unpublished.
-    pub fn clean_up(&self) {
+    pub(crate) fn clean_up(&self) {
         if let Err(status) = self.writer.clean_up() {
             tracing::warn!(%status, "could not remove the staging directory");
         }
     }
 
-    pub fn into_report(mut self) -> Report {
+    pub(crate) fn into_report(mut self) -> Report {
         self.report.shortage = self.writer.builder.shortage.take();
         self.report
     }
 
     /// Call this after [`Target::clean_up`], which modifies the cluster's root directory.
-    pub fn set_directory_times(&mut self) -> Result<(), Failure> {
+    pub(crate) fn set_directory_times(&mut self) -> Result<(), Failure> {
         keep_last(&mut self.directory_times, |(ino, _)| *ino);
         let calls = self.directory_times.drain(..).map(|(ino, mtime)| {
             let set = SetAttributes { mtime: Some(SetTime::At(mtime)), ..SetAttributes::default() };

@@ -46,7 +46,7 @@ struct Unpacker<'a> {
 }
 
 /// Extracts the archive, `-` for standard input, into the directory at `path`.
-pub fn run(store: &Store, archive: &Path, path: &TreePath) -> Result<Report, Failure> {
+pub(crate) fn run(store: &Store, archive: &Path, path: &TreePath) -> Result<Report, Failure> {
     let unreadable =
         |error: io::Error| Failure::local(format!("cannot read {}", archive.display()), &error);
     let reader = RefCell::new(Input::open(archive).and_then(Reader::new).map_err(unreadable)?);
