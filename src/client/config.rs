@@ -6,9 +6,6 @@ use dfs_proto::limits;
 use dfs_proto::link::SessionToken;
 use dfs_proto::random::Random;
 use dfs_proto::types::{Address, ClusterId, SessionId};
-use dfs_proto::wire::namespace::Op;
-
-use crate::timeouts::Timeouts;
 
 /// Default cache size, suitable for a mount. The blocking API's `Options` default to less.
 pub(crate) const CACHE_BYTES_DEFAULT: usize = 256 << 20;
@@ -114,13 +111,6 @@ impl Config {
             self.token = self.token.next();
             self.session = self.token.session();
         }
-    }
-
-    /// The timeout for `op`. Operations on a whole subtree get at least two minutes, because all
-    /// mounts must first flush their dirty data in the subtree. An `op_timeout` below 10 s applies
-    /// to every operation.
-    pub fn timeout_of(&self, op: &Op) -> Duration {
-        Timeouts::new(self.op_timeout).for_op(op)
     }
 
     /// Settings with the default limits.

@@ -25,7 +25,7 @@
 //! Higher layers reach the bottom three through `cluster`. Deadlock avoidance is documented in
 //! `calls/waiting.rs`. A mount uses the client through `mount_core.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
@@ -54,7 +54,7 @@ use crate::cluster::Cluster;
 use crate::config::{Config, TABLE_SHARE};
 use crate::environment::{Environment, SessionKind};
 use crate::ids::{CallId, InvalidationId, Token};
-use crate::interface::{Call, Counters, Event, LossScope, Output, Reply};
+use crate::interface::{Call, Counters, Event, Output, Reply};
 use crate::io::{Io, Phase, Timer, Waiter};
 use crate::jobs::{Job, JobResult};
 use crate::locks::{Locks, OwnerKey};
@@ -327,19 +327,6 @@ impl Core {
     /// Inodes with entry or attribute changes that are still in the local journal.
     pub fn unflushed_inodes(&self) -> BTreeSet<InodeId> {
         self.cluster.requests.journal.changed_inodes()
-    }
-
-    /// The parts of the file system that would lose buffered changes if the session ended now.
-    pub fn unflushed_scopes(&self) -> BTreeSet<LossScope> {
-        let files = self.dirty_files();
-        let changes = files.chunks(1).chain(self.cluster.requests.journal.inodes_by_change());
-        changes.flat_map(|inos| self.cluster.loss_scopes(inos)).collect()
-    }
-
-    /// Returns the scopes and causes of the [`Event::DataLost`] events since the last call.
-    pub fn take_losses(&mut self) -> BTreeMap<LossScope, Status> {
-        self.cluster.lost_inodes.clear();
-        std::mem::take(&mut self.cluster.losses)
     }
 
     /// Size of the buffered writes that are not yet committed.
@@ -671,8 +658,8 @@ impl Core {
     fn on_session_opened(&mut self, result: Result<Response, Status>) {
         let Cluster { io, requests, .. } = &mut self.cluster;
         requests.is_over_limit = matches!(result, Err(TOO_MANY_SESSIONS));
-        // A new cluster raises its level for its first session, so it can be judged only now. Clients
-        // that open early only look after the cluster.
+        // A new cluster raises its level for its first session, so it can be judged only now.
+        // Clients that open early only look after the cluster.
         let is_outdated = io.map.as_ref().is_some_and(|map| map.level < Level::OLDEST)
             && !requests.may_open_early;
         match result {

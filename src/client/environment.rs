@@ -13,7 +13,7 @@ use dfs_proto::wire::sessions::ClientDescription;
 
 use crate::timeouts::Timeouts;
 
-/// Settings that are not part of the public `Config`. The default is right for any client.
+/// Settings that may change during a session, unlike `Config`. The default is right for any client.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     /// The IP addresses and names of this machine, for [`Member::host`] and [`MachineKey`].

@@ -13,7 +13,6 @@ use dfs_proto::wire::namespace::{
     AllocateMode, ChunkLocation, Extent, Op, OpReply, Query, QueryReply, SeekTarget, SetLock,
     WriteAt,
 };
-use dfs_proto::wire::quota::SEVERAL_QUOTAS;
 use dfs_proto::wire::sessions::SessionReport;
 
 /// An application's request to the client.
@@ -158,29 +157,6 @@ pub enum Event {
     DataLost(Status),
     /// The cluster is being shut down. All further calls fail.
     Stopping,
-}
-
-/// The part of the file system in which buffered changes were lost.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub enum LossScope {
-    /// Anywhere.
-    #[default]
-    Unknown,
-    /// Outside all quotas.
-    NoQuota,
-    /// Under the quota that is set on this directory.
-    Quota(InodeId),
-}
-
-impl LossScope {
-    pub(crate) fn of(attributes: &Attributes) -> LossScope {
-        match attributes.quota() {
-            None => LossScope::NoQuota,
-            Some(SEVERAL_QUOTAS) => LossScope::Unknown,
-            Some(directory) => LossScope::Quota(directory),
-        }
-    }
 }
 
 /// Data that an external cache (in a mount, the kernel) must drop before its lifetime expires; see

@@ -37,7 +37,7 @@ pub use self::blocking::{Client, Options, ReadDir, Walk, WalkEntry};
 pub use self::config::{Config, InjectedBug, Timing};
 pub use self::core::Core;
 pub use self::interface::Located;
-pub use self::interface::{Call, Counters, Event, Invalidation, LossScope, Output, Reply};
+pub use self::interface::{Call, Counters, Event, Invalidation, Output, Reply};
 pub use self::jobs::{Job, JobResult};
 
 #[cfg(test)]

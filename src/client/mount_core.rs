@@ -283,7 +283,6 @@ impl MountCore {
         for ino in lost.keys() {
             self.core.calls.data.writeback.take_lost(*ino);
         }
-        self.core.cluster.losses.clear();
         lost
     }
 

@@ -1,4 +1,4 @@
-//! Finds the commit from which a program is built. This crate is not offered to users.
+//! Finds the commit from which a program is built.
 //!
 //! It is a macro so that a new commit recompiles only the `main.rs` files that call it. A build
 //! script would recompile its package's library too, and all crates that depend on that.

@@ -75,11 +75,6 @@ impl GroupHashes {
         proof
     }
 
-    /// Heap memory of this value, in bytes.
-    pub fn heap_bytes(&self) -> usize {
-        std::mem::size_of_val(&*self.values)
-    }
-
     fn collect(&self, tree: Subtree, range: ByteRange, proof: &mut Vec<[u8; 32]>) {
         if tree.is_inside(range) {
             return;

@@ -1,4 +1,4 @@
-//! The compressed form of a chunk. Not offered to users: the Rust names may change in any release.
+//! The compressed form of a chunk.
 //!
 //! Each verification group ([`crate::chunk_tree`]) is one independent LZ4 block, so a node can
 //! serve part of a chunk without decoding it. A block starts with its size as a little-endian

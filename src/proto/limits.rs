@@ -432,14 +432,6 @@ pub const RECALL_WAIT_MAX: Duration = Duration::from_millis(20);
 /// back before the delegation is returned. The wait is long enough for system calls to unlock those
 /// pages, and well below the lease duration.
 pub const MAPPED_RECALL_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Linux revalidates a file's attributes before a cached read. If another reply with attributes of
-/// that file arrives before the revalidation reply is processed, Linux discards the revalidation
-/// reply and may read stale pages. Other replies and recalls therefore wait until the reading
-/// thread sends its next request, for at most this long.
-pub const READER_WAIT_MAX: Duration = Duration::from_millis(5);
-/// Maximum time that the reply to a page cache write waits for readers. The wait is short because
-/// the readers may themselves be blocked on pages that the kernel keeps locked until the reply.
-pub const PAGED_WRITE_WAIT_MAX: Duration = Duration::from_millis(1);
 /// The kernel is assumed to have processed a reply after this time, even if the requesting thread
 /// has sent nothing since.
 pub const REPLY_PROCESSING_MAX: Duration = Duration::from_millis(20);

@@ -104,9 +104,9 @@ impl Delegation {
     /// On a directory: the session may cache the files in the pages that it got with this
     /// delegation, as if it had `READ` on each of them. See [`crate::wire::file_page`].
     pub const FILES: Delegation = Delegation(8);
-    /// The part of a read delegation that covers an open file's data, but not its attributes. A recall
-    /// whose `keep` has this bit offers it. The session accepts by sending `Query::Open` before its
-    /// acknowledgment, and the reply grants it.
+    /// The part of a read delegation that covers an open file's data, but not its attributes. A
+    /// recall whose `keep` has this bit offers it. The session accepts by sending `Query::Open`
+    /// before its acknowledgment, and the reply grants it.
     pub const DATA: Delegation = Delegation(16);
     /// Covers a directory's owner, mode and ACLs, but neither its times nor its link count. It
     /// survives other sessions' changes of entries, and nothing else.

@@ -1,8 +1,9 @@
 //! Compares the encoded types and protocol limits with the baselines in `tests/frozen/`, and checks
 //! that `apply`, which executes Raft log entries, is deterministic.
 //!
-//! A cluster may mix this release with the previous or the next one. Existing definitions therefore never change,
-//! and types are extended only as `src/proto/level.rs` describes. To record additions, run:
+//! A cluster may mix this release with the previous or the next one. Existing definitions therefore
+//! never change, and types are extended only as `src/proto/level.rs` describes. To record
+//! additions, run:
 //!
 //!     DFS_FREEZE=1 cargo test --test tidy frozen
 

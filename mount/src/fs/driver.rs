@@ -15,7 +15,8 @@ impl Fs {
         self.kernel_cache.configure(kernel);
     }
 
-    /// Returns the next task, with an ID that the driver passes to [`Fs::on_invalidated`] afterward.
+    /// Returns the next task, with an ID that the driver passes to [`Fs::on_invalidated`]
+    /// afterward.
     pub fn poll_task(&mut self) -> Option<(u64, KernelTask)> {
         self.kernel_cache.poll_task()
     }
@@ -25,8 +26,8 @@ impl Fs {
         self.kernel_cache.on_visited(now, id, ino, visited);
     }
 
-    /// Returns the inodes whose attributes the driver must invalidate before it sends this reply. The
-    /// request keeps them in use, so that cannot block.
+    /// Returns the inodes whose attributes the driver must invalidate before it sends this reply.
+    /// The request keeps them in use, so that cannot block.
     pub fn take_outdated(&mut self, token: u64) -> Vec<InodeId> {
         self.kernel_cache.late_replies.take_outdated(Token(token))
     }
@@ -36,8 +37,8 @@ impl Fs {
         self.threads = Some(Box::new(threads));
     }
 
-    /// Lets the mount ask whether the threads of its slow notifications are asleep in the kernel. Must
-    /// precede each [`Fs::on_deadline`].
+    /// Lets the mount ask whether the threads of its slow notifications are asleep in the kernel.
+    /// Must precede each [`Fs::on_deadline`].
     pub fn observe_notifiers(&mut self, now: Time, is_blocked: impl Fn(u64) -> bool) {
         self.kernel_cache.observe_notifiers(now, is_blocked);
     }

@@ -239,24 +239,6 @@ impl Fs {
         }
     }
 
-    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`], which is used after a
-    /// system suspend. Defaults to `false`.
-    pub fn set_can_forget_all_names(&mut self, supported: bool) {
-        self.kernel_cache.set_can_forget_all_names(supported);
-    }
-
-    /// Sets whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`.
-    /// Defaults to `true`.
-    pub fn set_can_map_uncached(&mut self, supported: bool) {
-        self.kernel_cache.set_can_map_uncached(supported);
-    }
-
-    /// Sets whether the kernel may keep a dentry despite [`KernelInvalidation::Entry`]. If so,
-    /// it gets no negative dentries. Defaults to `false`.
-    pub fn set_keeps_invalid_names(&mut self, keeps: bool) {
-        self.kernel_cache.names.unleased.keeps_invalid_names = keeps;
-    }
-
     /// Records that the first `taken` entries of a listing fit into the kernel's buffer. With
     /// READDIRPLUS, each of them counts as a lookup.
     pub fn on_listing_taken(&mut self, listing: &Listing, taken: usize) {

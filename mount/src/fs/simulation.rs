@@ -1,4 +1,5 @@
-//! What the simulator uses in place of `/proc` and the ledger's file, and what its checkers inspect.
+//! What the simulator uses in place of `/proc` and the ledger's file, and what its checkers
+//! inspect.
 
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;

@@ -98,6 +98,9 @@ pub(crate) struct Features {
     /// Whether it precedes Linux 5.17.
     pub is_old: bool,
     pub has_io_modes: bool,
+    pub has_epochs: bool,
+    pub can_map_uncached: bool,
+    pub keeps_invalid_names: bool,
 }
 
 /// A notification that was sent, or a wait that has ended.

@@ -29,8 +29,8 @@ use nix::sys::stat::Mode;
 
 use crate::fs::kernel_cache::{Permissions, Visited};
 use crate::fs::requests::Context;
+use crate::fuse::detached;
 use crate::fuse::node_ids::node_id;
-use crate::fuse::{convert, detached};
 
 /// What `stat` shows for an ID that is not mapped in the caller's user namespace.
 const OVERFLOW_ID: u32 = 65534;
@@ -262,7 +262,7 @@ fn maps_all_ids() -> bool {
 }
 
 fn applied(stat: libc::statx) -> Visited {
-    let mode = convert::permissions(stat.stx_mode.into());
+    let mode = stat.stx_mode & 0o7777;
     let [uid, gid] = [stat.stx_uid, stat.stx_gid].map(|id| match id {
         OVERFLOW_ID if !maps_all_ids() => Permissions::UNMAPPED,
         id => id,

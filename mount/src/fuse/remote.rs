@@ -1,15 +1,14 @@
 //! Lets the main thread run code on the [`Server`], in order with the requests already submitted.
 
-use crossbeam_channel::{Sender, bounded};
+use crossbeam_channel::bounded;
 use dfs_client::driver;
 use dfs_proto::time::Time;
 
-use super::server::{Closure, Input, RUN_CLOSURES, Server};
+use super::server::{Input, Server};
 
 #[derive(Clone)]
 pub(crate) struct Remote {
     pub server: driver::Handle<Input>,
-    pub closures: Sender<Closure>,
 }
 
 impl Remote {
@@ -20,8 +19,7 @@ impl Remote {
     ) -> Option<T> {
         let (answer, result) = bounded(1);
         let closure = move |server: &mut Server, now| drop(answer.send(work(server, now)));
-        self.closures.send(Box::new(closure)).ok()?;
-        self.server.send_blocking(RUN_CLOSURES).ok()?;
+        self.server.send_blocking(Input::Run(Box::new(closure))).ok()?;
         result.recv().ok()
     }
 }

@@ -40,8 +40,7 @@ pub(crate) struct Permit {
     limit: Arc<RequestLimit>,
     requests: usize,
     bytes: usize,
-    /// Whether the request is an open with `O_NOATIME`. The other parts of `Input::Request` are
-    /// released types that cannot grow.
+    /// Whether the request is an open with `O_NOATIME`.
     pub(super) is_noatime: bool,
 }
 

@@ -18,7 +18,7 @@ use std::ptr::null_mut;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, after, bounded, never, select, tick, unbounded};
+use crossbeam_channel::{Receiver, Sender, after, bounded, never, select, tick};
 use dfs_client::driver;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::health::{self, Code, Problem, Severity, count};
@@ -468,8 +468,6 @@ fn start_server(
     let mut server = Server::new(fs, cluster_lost_sender);
     server.driver_options = options.clone();
     server.keeps_submounts = args.keep_submounts;
-    let closures;
-    (closures, server.closures) = unbounded();
     let (server, thread) =
         driver::spawn_with("dfs-loop", server, secret, options).map_err(failed)?;
     let to_server = server.clone();
@@ -482,7 +480,7 @@ fn start_server(
         .send_blocking(Input::SignalWatch(SignalWatch::start(interrupt).map_err(failed)?))
         .map_err(|status| status.text().to_string())?;
 
-    let remote = Remote { server, closures };
+    let remote = Remote { server };
     long_waits::watch(remote.clone(), args.timeouts.operator, systemd::is_shutting_down)
         .map_err(failed)?;
     Ok((remote, thread))

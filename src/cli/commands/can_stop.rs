@@ -79,7 +79,8 @@ pub(crate) fn leader_report(store: &Store) -> Result<StatusReport, Failure> {
     Ok(report)
 }
 
-/// Names the clients that a node of this release would refuse. A mount would lose its buffered writes.
+/// Names the clients that a node of this release would refuse. A mount would lose its buffered
+/// writes.
 fn outdated_clients(sessions: &[SessionReport]) -> Option<String> {
     let outdated = Vec::from_iter(sessions.iter().filter_map(|session| {
         let level = session.origin.as_ref()?.level;

@@ -18,7 +18,7 @@ use crate::interface::Call;
 use crate::io::Phase;
 use crate::requests::{RequestPurpose, Target};
 
-/// Extends [`Call`], which is public and cannot grow. The caller bounds the calls in flight.
+/// A [`Call`], or one that mounts never make. The caller bounds the calls in flight.
 #[derive(Clone, Debug)]
 pub enum DataCall {
     Plain(Call),

@@ -6,7 +6,6 @@ mod access_times;
 mod acquire;
 mod busy_directories;
 mod covered_files;
-mod losses;
 mod opens;
 mod prefetch;
 mod recalls;
@@ -25,7 +24,7 @@ use dfs_proto::wire::pipelining::SentCommit;
 use crate::config::InjectedBug;
 use crate::delegation_policy::{DelegationPolicy, DirectoryEvent};
 use crate::ids::{CallId, Token};
-use crate::interface::{LossScope, Output, Reply};
+use crate::interface::{Event, Output, Reply};
 use crate::io::Io;
 use crate::metadata::acquisitions::DirectoryAcquisitions;
 use crate::metadata::allowance::Allowance;
@@ -73,9 +72,7 @@ pub(crate) struct Cluster {
     pub(crate) barrier: bool,
     /// Whether a journal batch reply that was waiting for kernel invalidations can be processed.
     pub(crate) batch_reply_due: bool,
-    /// Where and why buffered changes were lost since the last [`crate::Core::take_losses`].
-    pub(crate) losses: BTreeMap<LossScope, Status>,
-    /// The same by inode, for [`crate::mount_core::MountCore::take_lost_inodes`].
+    /// The inodes whose buffered changes were lost, and why, until a mount takes them.
     pub(crate) lost_inodes: BTreeMap<InodeId, Status>,
 }
 
@@ -105,7 +102,6 @@ impl Cluster {
             lease_extended: true,
             barrier: false,
             batch_reply_due: false,
-            losses: BTreeMap::new(),
             lost_inodes: BTreeMap::new(),
         }
     }
@@ -117,6 +113,12 @@ impl Cluster {
     /// Whether the session may change names and attributes locally.
     pub(crate) fn journals_changes(&self) -> bool {
         self.io.config.writeback && !self.io.environment.is_durable
+    }
+
+    /// Reports that a buffered change to these inodes was lost, while the session continues.
+    pub(crate) fn report_loss(&mut self, inos: &[InodeId], status: Status) {
+        self.lost_inodes.extend(inos.iter().map(|ino| (*ino, status)));
+        self.io.output(Output::Event(Event::DataLost(status)));
     }
 
     /// Delivers the result of a call.

@@ -230,8 +230,8 @@ impl MetadataCache {
         self.delegations.kept_names.child(directory, name).map_or(Entry::Unknown, Entry::Present)
     }
 
-    /// Keeps a name from a reply with this `delegation` on its inode. A grant shows that no change of
-    /// the name is pending, and the search delegation that nobody has acquired the directory.
+    /// Keeps a name from a reply with this `delegation` on its inode. A grant shows that no change
+    /// of the name is pending, and the search delegation that nobody has acquired the directory.
     fn keep_name(&mut self, directory: InodeId, name: &Name, Grant { ino, delegation }: Grant) {
         if !delegation.is_empty() && self.delegations.search.contains(directory) {
             self.delegations.keep_name(directory, name, ino);

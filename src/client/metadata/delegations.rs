@@ -46,7 +46,6 @@ use super::kept_names::KeptNames;
 use super::search::SearchCache;
 use super::write_state::WriteState;
 use super::xattrs::{ACL_NAMES, CachedXattrs, is_cacheable_acl};
-use crate::interface::LossScope;
 use crate::lru::Lru;
 
 /// How long the client uses its delegations after sending a renewal. To allow for clock drift, the
@@ -98,9 +97,6 @@ struct InodeDelegations {
     /// They belong to `attributes`: they are unusable without them, and are dropped when others are
     /// stored. Under `WRITE` they are kept, because only this session can change them.
     xattrs: Option<Box<CachedXattrs>>,
-    /// The scope to report if buffered changes to this inode are lost. Derived from `attributes`,
-    /// but kept when they are invalidated.
-    loss_scope: LossScope,
     /// Another client may still be changing an entry of this directory, so replies may predate the
     /// change. Cleared by the next grant of `NAMES`.
     entries_changing: bool,
@@ -599,7 +595,6 @@ impl DelegationTable {
             };
             held.xattrs.take_if(|_| !is_same && !is_exclusive() && !self.keeps_old_acls);
             held.attributes = Some(*attributes);
-            held.loss_scope = LossScope::of(attributes);
         }
     }
 
@@ -679,12 +674,7 @@ impl DelegationTable {
             && let Some(attributes) = &mut held.attributes
         {
             change(attributes);
-            held.loss_scope = LossScope::of(attributes);
         }
-    }
-
-    pub(crate) fn loss_scope(&self, ino: InodeId) -> LossScope {
-        self.held.get(&ino).map_or(LossScope::Unknown, |held| held.loss_scope)
     }
 
     /// Called when an operation of this session may have changed the attributes.

@@ -145,11 +145,6 @@ impl NodeCapacities {
         sizes
     }
 
-    /// Describes a cluster without data nodes. `sizes` must be in ascending order.
-    pub fn of_metadata_nodes(sizes: &[u64]) -> Self {
-        Self { all: sizes.to_vec(), metadata_nodes: sizes.to_vec(), data_nodes: Vec::new() }
-    }
-
     /// Returns how much [`capacity`] is lost if every metadata node stores a namespace of `bytes`.
     /// The namespace has more replicas than a chunk, so a byte of metadata displaces several bytes
     /// of file data.

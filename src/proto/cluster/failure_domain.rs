@@ -2,7 +2,8 @@
 //!
 //! This is the only definition. The cluster map stores each member's domain as its `zone` (see
 //! [`Member::with_default_zone`]), so placement, repair, voter selection and the client's `fsync`
-//! compare that field. Use [`FailureDomain::of`] where the field may be empty, as in status reports.
+//! compare that field. Use [`FailureDomain::of`] where the field may be empty, as in status
+//! reports.
 
 use std::fmt;
 

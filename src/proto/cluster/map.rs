@@ -89,9 +89,9 @@ impl Member {
         if self.zone.starts_with(HOST_ZONE_PREFIX) { "" } else { &self.zone }
     }
 
-    /// The unit of the node's memory budgets for the namespace: a quarter of its contributed memory,
-    /// with a minimum that keeps small test clusters usable. A vote-only node contributes no memory,
-    /// and gets eight times the minimum.
+    /// The unit of the node's memory budgets for the namespace: a quarter of its contributed
+    /// memory, with a minimum that keeps small test clusters usable. A vote-only node contributes
+    /// no memory, and gets eight times the minimum.
     pub fn namespace_share(&self) -> u64 {
         match self.memory {
             0 => 8 * NAMESPACE_BYTES_MIN,

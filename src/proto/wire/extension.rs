@@ -1,5 +1,5 @@
-//! Extends encoded types at a new [protocol level](crate::level). At the previous level, an extended
-//! type encodes exactly as it did before.
+//! Extends encoded types at a new [protocol level](crate::level). At the previous level, an
+//! extended type encodes exactly as it did before.
 
 use std::cell::Cell;
 

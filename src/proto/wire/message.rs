@@ -776,7 +776,8 @@ pub struct Findings {
     pub departed: Vec<NodeId>,
     /// The state of automatic saves, if the cluster has a saver. Data nodes do not know.
     pub saves: Option<Box<SavesReport>>,
-    /// The number of mounts below level 25, which can overwrite data. Only a leader of 0.8.0 has any.
+    /// The number of mounts below level 25, which can overwrite data. Only a leader of 0.8.0 has
+    /// any.
     pub old_mounts: u64,
     /// The files and directories with the most conflicts between sessions, highest first. Only the
     /// leader knows them.

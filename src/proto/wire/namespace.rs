@@ -258,7 +258,7 @@ pub enum Op {
     Pipelined(Pipelined),
 }
 
-/// The arguments of `Op::WriteIf`. Not offered to users.
+/// The arguments of `Op::WriteIf`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteIf {
     pub ino: InodeId,
@@ -270,7 +270,7 @@ pub struct WriteIf {
     pub can_rewrite: bool,
 }
 
-/// The condition of `Op::WriteIf`. Not offered to users.
+/// The condition of `Op::WriteIf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum WriteCondition {
@@ -285,7 +285,7 @@ pub enum WriteCondition {
     Split(ChunkHash),
 }
 
-/// One page of the reply to `Query::ChunkExtents`. Not offered to users.
+/// One page of the reply to `Query::ChunkExtents`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkExtents {
     /// How many extents of all files use the chunk.
@@ -295,7 +295,7 @@ pub struct ChunkExtents {
     pub next_slot: Option<u64>,
 }
 
-/// One file's part of `Op::CompactFiles`: a compaction of its first slot. Not offered to users.
+/// One file's part of `Op::CompactFiles`: a compaction of its first slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactedFile {
     pub ino: InodeId,

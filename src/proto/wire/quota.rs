@@ -55,8 +55,7 @@ pub struct AdjustCredit {
     pub more: QuotaUsage,
 }
 
-/// Adding a field to `Attributes` would break applications that construct it. The quota is
-/// therefore stored in a spare field: `data_version` for directories, and `parent` for other
+/// The quota is encoded in a spare field: `data_version` for directories, and `parent` for other
 /// inodes.
 impl Attributes {
     /// The quota that applies to this file, or to this directory's contents. A cached value is

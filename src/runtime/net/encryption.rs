@@ -24,6 +24,7 @@ use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::wire::frame::HELLO_BODY_BYTES_MAX;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
+use snow::resolvers::{DefaultResolver, FallbackResolver, RingResolver};
 use snow::{Builder, HandshakeState};
 use zeroize::Zeroizing;
 
@@ -98,8 +99,11 @@ impl Handshake {
         );
         let build = || {
             let pattern = PATTERN.parse()?;
-            let builder =
-                Builder::new(pattern).psk(0, key.bytes())?.prologue(prologue.as_bytes())?;
+            // ring has no X25519 that snow can use.
+            let resolver = FallbackResolver::new(Box::new(RingResolver), Box::new(DefaultResolver));
+            let builder = Builder::with_resolver(pattern, Box::new(resolver))
+                .psk(0, key.bytes())?
+                .prologue(prologue.as_bytes())?;
             if is_initiator { builder.build_initiator() } else { builder.build_responder() }
         };
         let state = build().map_err(|_: snow::Error| Status::Internal)?;

@@ -192,7 +192,8 @@ const REQUIRED_ROLES: [(&[Access], &str); 5] = [
         &[Access::Reader],
         "Map Status Activity Describe Sessions Identify OpenSession OpenEarlySession \
         OpenLibrarySession SetReconnecting SetRevokeDelay Renew RenewAfter Resume EndSession \
-        Inspect Recalled ReturnDelegations Get SlowNode Crowded Suspect ReturnWrite BeginSave Measure",
+        Inspect Recalled ReturnDelegations Get SlowNode Crowded Suspect ReturnWrite BeginSave \
+        Measure",
     ),
     // Readers may take shared locks and send empty commits, and every query but `SaveNow`.
     (&[Access::Reader, Access::Client], "SetLock Commit Query"),

@@ -287,7 +287,7 @@ impl Mount {
         self.workers = Workers::new(Some(options), seed);
     }
 
-    /// Emulates Linux before 6.6, see [`Fs::set_can_map_uncached`].
+    /// Emulates Linux before 6.6, which cannot map files that bypass its cache.
     pub fn emulate_old_kernel(&mut self) {
         self.set_linux(Linux::V6_1);
     }

@@ -183,18 +183,6 @@ impl KernelCache {
         KernelCache { ttls, names, can_map_uncached: true, ..KernelCache::default() }
     }
 
-    /// Sets whether the kernel supports [`KernelInvalidation::AllNames`], which is used after a
-    /// system suspend.
-    pub fn set_can_forget_all_names(&mut self, supported: bool) {
-        self.has_epochs = supported;
-    }
-
-    /// Sets whether the kernel allows shared mappings of files opened with `FOPEN_DIRECT_IO`. If
-    /// not, every mappable file uses the page cache.
-    pub fn set_can_map_uncached(&mut self, supported: bool) {
-        self.can_map_uncached = supported;
-    }
-
     /// Returns the inode whose data version must be fetched from the client before this request
     /// starts. Without the version, the request's pages would be considered stale.
     pub fn inode_to_probe(&self, now: Time, request: &Request, leases: &Leases) -> Option<InodeId> {

@@ -42,7 +42,6 @@ mod twin_table;
 pub(crate) mod twins;
 mod writeback_queue;
 
-/// The former name of the twins.
 use std::collections::BTreeSet;
 use std::time::Duration;
 

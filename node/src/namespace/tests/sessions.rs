@@ -219,3 +219,24 @@ fn only_clients_of_level_31_keep_paths_open() {
         assert_eq!(world.namespace.keeps_paths_open(ino), level == Level::OWN);
     }
 }
+
+#[test]
+fn exclusive_store_claim_excludes_others_from_level_32() {
+    use dfs_proto::wire::store_claims::StoreClaim;
+
+    let mut world = World::at_oldest_level();
+    let other = SessionId(SESSION.0 + 1);
+    world.open(other);
+    let claim_twice = |world: &mut World, name: &str| {
+        let ino = world.file(name);
+        let claim = Op::ClaimStores(StoreClaim { ino, number: 1 });
+        world.op(Op::AcquireWrite { ino }).unwrap();
+        world.op(claim.clone()).unwrap();
+        assert_eq!(world.namespace.exclusive_claimant(ino), Some(SESSION));
+        world.op_of(other, claim).map(drop)
+    };
+
+    assert_eq!(claim_twice(&mut world, "a"), Ok(()), "as a node of 0.8.0 applies it");
+    world.raise_level();
+    assert_eq!(claim_twice(&mut world, "b"), Err(Status::Busy));
+}

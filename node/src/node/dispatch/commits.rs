@@ -294,6 +294,10 @@ impl Node {
         if !is_plausibly_newer || !map.is_well_formed() || is_foreign {
             return;
         }
+        if map.level > self.io.map.level && current_epoch.0 > 0 {
+            let level = map.level.number();
+            tracing::info!(level, "the protocol level has risen; older nodes can no longer join");
+        }
         self.io.map = map.clone();
         self.formation.on_map(map, self.metadata.namespace.applied());
     }

@@ -85,11 +85,8 @@ impl Read {
     /// Approximate CPU time of the read, in microseconds.
     fn cost(&self) -> u32 {
         match self {
-            Read::Query {
-                query:
-                    Query::ReadDirectory { .. } | Query::Extents { .. } | Query::ChunkExtents { .. },
-                ..
-            } => 100,
+            Read::Query { query: Query::ReadDirectory { .. }, .. }
+            | Read::Query { query: Query::Extents { .. } | Query::ChunkExtents { .. }, .. } => 100,
             Read::Query { query: Query::Layouts { files } | Query::XattrSets(files), .. } => {
                 5 + 2 * files.len() as u32
             }

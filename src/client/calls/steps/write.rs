@@ -312,7 +312,7 @@ impl DataPath {
         let write = self.table.write_mut(id)?;
         let ino = write.ino;
         let returns_delegation = write.is_last_part()
-            && matches!(write.purpose, WritePurpose::Writeback(options) if options.returns_delegation)
+            && matches!(write.purpose, WritePurpose::Writeback(it) if it.returns_delegation)
             && self.writeback.may_return_with_commit(cluster, ino, self.locks.has_any(ino))
             && !self.locks.has_unpublished(ino);
         let mut op = write.next_commit(returns_delegation)?;

@@ -380,7 +380,7 @@ impl Write {
     ///   invalidation, which must finish before other sessions change the file.
     pub(crate) fn may_follow_batch(&self) -> bool {
         self.stall.refusals == 0
-            && matches!(self.purpose, WritePurpose::Writeback(options) if !options.returns_delegation)
+            && matches!(self.purpose, WritePurpose::Writeback(it) if !it.returns_delegation)
     }
 
     /// Backpressure: whether the next commit is ready but should wait, so that the file's wasted

@@ -698,15 +698,10 @@ impl Journal {
 
     /// The inodes that pending entries change.
     pub(crate) fn changed_inodes(&self) -> BTreeSet<InodeId> {
-        self.inodes_by_change().flatten().copied().collect()
+        self.changes_after(0).flatten().copied().collect()
     }
 
-    /// The inodes of each unapplied change.
-    pub(crate) fn inodes_by_change(&self) -> impl Iterator<Item = &[InodeId]> {
-        self.changes_after(0)
-    }
-
-    /// The same, for the entries after `number`.
+    /// The inodes of each unapplied change after entry `number`.
     pub(crate) fn changes_after(&self, number: u64) -> impl Iterator<Item = &[InodeId]> {
         let entries = self.entries.iter().skip((number + 1).saturating_sub(self.first) as usize);
         entries.filter(|entry| entry.is_change()).map(|entry| entry.inos.as_slice())

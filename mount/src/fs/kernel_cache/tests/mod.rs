@@ -98,7 +98,7 @@ impl Harness {
     /// Starts at second 100 with all leases, which expire at second 104.
     fn new() -> Self {
         let mut kernel_cache = KernelCache::new(Duration::ZERO);
-        kernel_cache.set_can_forget_all_names(true);
+        kernel_cache.has_epochs = true;
         kernel_cache.enable_size_extensions();
         let leases = Some(seconds(104));
         Harness {
@@ -345,7 +345,7 @@ fn pages_survive_close_and_open_under_a_lease() {
 #[test]
 fn old_kernel_uses_page_cache_without_lease() {
     let mut harness = Harness::new();
-    harness.kernel_cache.set_can_map_uncached(false);
+    harness.kernel_cache.can_map_uncached = false;
     harness.content = None;
     assert_eq!(harness.open(), ContentCache::Refill);
 }

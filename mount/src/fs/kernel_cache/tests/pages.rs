@@ -22,7 +22,7 @@ impl Harness {
     /// Starts with a file of 100 bytes that is open and cached.
     fn with_page(is_leased: bool) -> Self {
         let mut harness = Harness::new();
-        harness.kernel_cache.set_can_map_uncached(false);
+        harness.kernel_cache.can_map_uncached = false;
         harness.kernel_cache.can_visit = true;
         harness.content.take_if(|_| !is_leased);
         harness.cache_policy(&STAT, Reply::Attributes(sized(1, 100)));

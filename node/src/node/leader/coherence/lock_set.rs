@@ -24,7 +24,8 @@ pub(crate) type EntryKey = (InodeId, Name);
 pub(crate) struct LockSet {
     /// Inodes that the operation changes, and the delegations that other sessions may keep on each.
     /// `Delegation::NAMES` lets them keep a directory's cached entries, but not its attributes.
-    /// `Delegation::DATA` does the same for a file's data, and `Delegation::SEARCH` for permissions.
+    /// `Delegation::DATA` does the same for a file's data, and `Delegation::SEARCH` for
+    /// permissions.
     pub changes: Vec<(InodeId, Delegation)>,
     /// Inodes whose current state the operation reads.
     pub reads: Vec<InodeId>,

@@ -332,7 +332,10 @@ impl Recalls {
         delegation: Delegation,
     ) -> bool {
         let inode = |keep| (session, Recall::Inode { ino, keep: Delegation(keep) });
-        let overlaps = |item: &Recall| matches!(item, Recall::Inode { keep, .. } if !keep.contains(delegation));
+        let overlaps = |item: &Recall| match item {
+            Recall::Inode { keep, .. } => !keep.contains(delegation),
+            _ => false,
+        };
         let mut inodes = self.by_item.range(inode(0)..=inode(u8::MAX));
         let first = Name::new([1]).expect("the smallest valid name");
         let mut names =
