@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Replaces a mount of the first release that supports `--replace` with this one and back, as planned
-# and after crashes, on a node of the old release. The shell keeps files open throughout.
-# Needs /dev/fuse and fusermount3.
+# Replaces a mount of the last release with this one and back, as planned and after crashes, on a
+# node of the old release. The shell keeps files open throughout.
+# Needs /dev/fuse, fusermount3 and setfattr.
 # Usage: tests/replace_old_mount.sh [OLD [NEW_PROGRAMS]]
 # OLD is a commit or a directory of programs.
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/..")
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
-old=${1:-3112e3b5}
+old=${1:-$(awk 'END { print $3 }' "$root/tests/releases.txt")}
 [[ -d $old ]] || old=$("$root/tests/build_release.sh" "$old")
 new=${2:-$root/target/debug}
 [[ -n ${2:-} ]] || cargo build --bins --manifest-path "$root/Cargo.toml"
@@ -49,6 +49,15 @@ take_over() {
     sync "$point/lines" "$point"
     [[ $("$new/dfs" get /lines -) == "$(seq "$step")" ]] || fail "lines are missing"
     cmp "$work/data" /dev/fd/4 || fail "the unlinked file has changed"
+    # The layout of SETXATTR depends on the first process's handshake.
+    setfattr -n user.step -v "$step" "$point/lines"
+    [[ $(getfattr --only-values -n user.step "$point/lines" 2>/dev/null) == "$step" ]] ||
+        fail "the attribute differs"
+    sync "$point/lines"
+    # A signal must end a wait for a lock, even if the connection has refused an interrupt.
+    flock "$point/lines" timeout -s KILL 20 flock -w 0.2 -E 9 "$point/lines" true && status=0 ||
+        status=$?
+    ((status == 9)) || fail "flock -w has exited with $status"
 }
 
 # replace PROGRAMS: a planned replacement.
@@ -111,26 +120,23 @@ fails_once() {
     "$@" >/dev/null || fail "$* has failed twice"
 }
 
-# Older releases do not record the directories above a loss.
-if [[ $("$old/dfs-mount" --version) != *\ 0.[1-6].* ]]; then
-    echo "== pending reports, old to new"
-    switch "$old"
-    lose "$old" up
-    switch "$new"
-    fails_once cat "$point/up/part/data"
-    fails_once touch "$point/up/marker"
-    fails_once sync "$point/up"
-    fails_once sync "$point"
+echo "== pending reports, old to new"
+switch "$old"
+lose "$old" up
+switch "$new"
+fails_once cat "$point/up/part/data"
+fails_once touch "$point/up/marker"
+fails_once sync "$point/up"
+fails_once sync "$point"
 
-    echo "== pending reports, new to old and back"
-    lose "$new" down
-    switch "$old"
-    fails_once touch "$point/down/marker"
-    fails_once sync "$point/down"
-    fails_once touch "$point/up/part/marker"
-    switch "$new"
-    fails_once cat "$point/down/part/data"
-    fails_once touch "$point/down/part/marker"
-    fails_once sync "$point"
-fi
+echo "== pending reports, new to old and back"
+lose "$new" down
+switch "$old"
+fails_once touch "$point/down/marker"
+fails_once sync "$point/down"
+fails_once touch "$point/up/part/marker"
+switch "$new"
+fails_once cat "$point/down/part/data"
+fails_once touch "$point/down/part/marker"
+fails_once sync "$point"
 echo "passed"

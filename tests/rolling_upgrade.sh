@@ -1,20 +1,19 @@
 #!/usr/bin/env bash
-# A rolling upgrade from an earlier release to this one. Nodes are replaced one by one while
+# A rolling upgrade from the last release to this one. Nodes are replaced one by one while
 # programs work on an old and a new mount: one appends and syncs, one has a database open, one
 # builds. Half way, the new nodes are taken back once. In the end the old mount is replaced, too.
-# Nothing may fail, and every file is read under each leader. So are forks, once there are any.
-# The status must note the old mount if it is unsafe, and a save of the old release must restore.
-# If the old release has --saves, two nodes save throughout, and the old ones run the new `dfs`.
+# Nothing may fail, and every file and fork is read under each leader. A save of the old release
+# must restore. Two nodes save throughout, and the old ones run the new `dfs`.
 # Another cluster then loses power half way, once with a new founder and once with an old one.
 # Needs /dev/fuse, a C compiler, make, and python3 with sqlite3.
 # DFS_UPGRADE_NODES=12 takes so many nodes, not three. All but eight then give up the tree.
 # Usage: tests/rolling_upgrade.sh [OLD [NEW_PROGRAMS]]
-# OLD is a commit or a directory of programs, by default the oldest supported release.
+# OLD is a commit or a directory of programs, by default the last release.
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/..")
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
-old=${1:-c51964e}
+old=${1:-$(awk 'END { print $3 }' "$root/tests/releases.txt")}
 [[ -d $old ]] || old=$("$root/tests/build_release.sh" "$old")
 new=${2:-$root/target/debug}
 [[ -n ${2:-} ]] || cargo build --workspace --bins --manifest-path "$root/Cargo.toml"
@@ -32,8 +31,7 @@ nodes=$(others none)
 mkdir "$work/installed"
 cp "$old/dfs-node" "$work/installed"
 ln -s "$old/dfs" "$work/installed/dfs"
-savers=
-if [[ $("$old/dfs-node" --help) = *--saves* ]]; then savers="a b"; fi
+savers="a b"
 
 end() {
     touch "$work/end"
@@ -109,18 +107,10 @@ nodes = json.load(sys.stdin)["nodes"]
 print(next((node["address"][-6] for node in nodes if node["leader"]), "nobody"))'
 }
 
-# old_mounts_is True|False: whether the leader's status has OLD_MOUNTS.
-old_mounts_is() {
-    [[ $(status | python3 -c 'import json, sys
-status = json.load(sys.stdin)
-if status["from_leader"]:
-    print(any(problem["code"] == "OLD_MOUNTS" for problem in status["problems"]))') = "$1" ]]
-}
-
 last_save() { status | sed -n 's/.*"last_save":"\([^"]*\)".*/\1/p'; }
 is_saved() { [[ $(status) = *'"unsaved_changes":false'* ]]; }
 is_saved_after() { [[ $(last_save) > $1 ]]; }
-await_save() { [[ -z $savers ]] || within is_saved_after "$(last_save)"; }
+await_save() { within is_saved_after "$(last_save)"; }
 
 read_from_nodes() {
     rm -rf "$work/copy"
@@ -135,13 +125,11 @@ check() {
     done
     # The mounts may answer from their caches.
     read_from_nodes /tree
-    if (($(level) >= 16)); then
-        # This copy shares `src` with the first one, which older nodes may have made.
-        find "$work/new/tree/node" -type f -exec touch {} +
-        "$new/dfs" --nodes "$nodes" fork /tree "/fork-$((++forks))"
-        read_from_nodes /fork-1
-        read_from_nodes "/fork-$forks"
-    fi
+    # This copy shares `src` with the first one, which older nodes may have made.
+    find "$work/new/tree/node" -type f -exec touch {} +
+    "$new/dfs" --nodes "$nodes" fork /tree "/fork-$((++forks))"
+    read_from_nodes /fork-1
+    read_from_nodes "/fork-$forks"
     await_save
     for job in "${jobs[@]}"; do
         kill -0 "$job" 2>/dev/null || { cat "$work"/*.err; fail "a program has ended"; }
@@ -159,9 +147,7 @@ cp -r "$root/src" "$root/node" "$root/README.md" "$work/old/tree"
 head -c 30000000 /dev/urandom >"$work/old/tree/large"
 (cd "$work/old/tree" && find . -type f -print0 | xargs -0 sha256sum) >"$work/sums"
 old_level=$(level)
-if "$old/dfs" save --help >/dev/null 2>&1; then
-    "$old/dfs" --nodes "$nodes" save "$work/saves" >/dev/null
-fi
+"$old/dfs" --nodes "$nodes" save "$work/saves" >/dev/null
 
 echo "== programs at work"
 python3 - "$work/old/lines" "$work/end" 2>"$work/lines.err" <<'PYTHON' &
@@ -227,13 +213,6 @@ within has_few_trees
 echo "   the cluster has level $(level), and $(trees) nodes keep the tree"
 check
 
-if ((old_level < 25)); then
-    within old_mounts_is True
-    echo "   the status notes the mount of level $old_level"
-else
-    old_mounts_is False || fail "the status notes a mount of level $old_level: $(status)"
-fi
-
 echo "== the leader is replaced, three times"
 for _ in 1 2 3; do replace "$(leader)" "$new"; done
 
@@ -244,46 +223,41 @@ jobs=()
 "$old/dfs" umount "$work/old"
 "$new/dfs-mount" --nodes "$nodes" "$work/old"
 check
-within old_mounts_is False
 echo "   $(wc -l <"$work/old/lines") lines synced, $(python3 -c 'import sqlite3, sys
 print(*sqlite3.connect(sys.argv[1]).execute("select count(*) from numbers").fetchone())' \
     "$work/old/database") transactions"
 
-if [[ -n $savers ]]; then
-    echo "== the cluster stops, and comes back from the disk of each saver"
-    lines=$(wc -l <"$work/old/lines")
-    for mount in old new; do "$new/dfs" umount "$work/$mount"; done
-    for name in $savers; do
-        "$new/dfs" --nodes "$nodes" shutdown
-        wait "${node[@]}"
-        node=()
-        start "$name" "$new" --bootstrap
-        within "$new/dfs" --nodes "$nodes" ls / >/dev/null
-        read_from_nodes /tree
-        (($("$new/dfs" --nodes "$nodes" cat /lines | wc -l) == lines)) || fail "lines are missing"
-    done
-
-    echo "== the power fails half way through an upgrade"
-    # The first node founds each cluster. The disks of the savers have diverged, so keep one.
-    savers=b
-    cut_power
-    for upgraded in a b; do
-        restart "$upgraded" "$new"
-        echo "$upgraded" | "$new/dfs" --nodes "$nodes" put - /upgraded
-        within is_saved
-        cut_power "$upgraded"
-        [[ $("$new/dfs" --nodes "$nodes" cat /upgraded) = "$upgraded" ]] || fail "an old save"
-        [[ $(level) = "$old_level" ]] || fail "the restored cluster has level $(level)"
-        read_from_nodes /tree
-    done
-fi
-
-if [[ -d $work/saves ]]; then
-    # In a new cluster, because the upgraded one still has the chunks.
-    echo "== the old release's save is restored"
-    start restored "$new" --bootstrap
-    nodes=$(address restored)
-    "$new/dfs" --nodes "$nodes" restore "$work/saves" >/dev/null
+echo "== the cluster stops, and comes back from the disk of each saver"
+lines=$(wc -l <"$work/old/lines")
+for mount in old new; do "$new/dfs" umount "$work/$mount"; done
+for name in $savers; do
+    "$new/dfs" --nodes "$nodes" shutdown
+    wait "${node[@]}"
+    node=()
+    start "$name" "$new" --bootstrap
+    within "$new/dfs" --nodes "$nodes" ls / >/dev/null
     read_from_nodes /tree
-fi
+    (($("$new/dfs" --nodes "$nodes" cat /lines | wc -l) == lines)) || fail "lines are missing"
+done
+
+echo "== the power fails half way through an upgrade"
+# The first node founds each cluster. The disks of the savers have diverged, so keep one.
+savers=b
+cut_power
+for upgraded in a b; do
+    restart "$upgraded" "$new"
+    echo "$upgraded" | "$new/dfs" --nodes "$nodes" put - /upgraded
+    within is_saved
+    cut_power "$upgraded"
+    [[ $("$new/dfs" --nodes "$nodes" cat /upgraded) = "$upgraded" ]] || fail "an old save"
+    [[ $(level) = "$old_level" ]] || fail "the restored cluster has level $(level)"
+    read_from_nodes /tree
+done
+
+# In a new cluster, because the upgraded one still has the chunks.
+echo "== the old release's save is restored"
+start restored "$new" --bootstrap
+nodes=$(address restored)
+"$new/dfs" --nodes "$nodes" restore "$work/saves" >/dev/null
+read_from_nodes /tree
 echo "passed"

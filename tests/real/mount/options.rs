@@ -369,9 +369,14 @@ fn mount_options_take_effect() {
 #[test]
 fn idmap_translates_container_ids() {
     require!(Fuse, Idmap, UtilLinux);
+    check_idmap("idmap");
+    check_idmap("idmap,noacl");
+}
+
+fn check_idmap(options: &str) {
     const FIRST: u32 = 100_000;
     let cluster = Cluster::start(1);
-    let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", "idmap"]);
+    let mount = Mount::with(&["--nodes", &cluster.addresses(), "-o", options]);
     let mut holder = Command::new("unshare");
     let mut holder = holder.args(["--user", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
     let proc_path = |name: &str| PathBuf::from(format!("/proc/{}/{name}", holder.id()));

@@ -506,6 +506,21 @@ fn detects_deadlock_across_mounts() {
 }
 
 #[test]
+fn signal_ends_a_wait_that_the_mount_cannot_see() {
+    require!(Fuse, UtilLinux);
+    let cluster = Cluster::start(1);
+    let mount = Mount::blind(&["--nodes", &cluster.addresses()]);
+    let mut holder = Locker::on(&mount.path().join("f"));
+    holder.ok("flock 0 ex");
+
+    let mut waiter = Locker::on(&mount.path().join("f"));
+    waiter.blocks("flock 0 ex wait");
+    send_signal(waiter.pid(), libc::SIGKILL);
+
+    wait_until(KILL_TIMEOUT, "the killed process is gone", || waiter.has_exited());
+}
+
+#[test]
 fn waiter_can_be_killed_and_interrupted() {
     require!(Fuse);
     let (_cluster, a, b) = two_mounts(1);

@@ -427,3 +427,16 @@ fn statfs_accounts_for_replication() {
         space().f_bavail + 64 >= before.f_bavail
     });
 }
+
+#[test]
+fn times_before_1970_keep_their_fractions() {
+    require!(Fuse);
+    let (_cluster, a, b) = two_mounts();
+    let file = File::create(a.path().join("f")).unwrap();
+
+    for before in [1, 999, 1000, 1200, 86_400_001].map(Duration::from_millis) {
+        let time = std::time::UNIX_EPOCH - before;
+        file.set_modified(time).unwrap();
+        assert_eq!(fs::metadata(b.path().join("f")).unwrap().modified().unwrap(), time);
+    }
+}
