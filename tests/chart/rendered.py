@@ -207,7 +207,11 @@ class Objects(unittest.TestCase):
             shutil.copy("tests/chart/config/released-values.yaml", f"{chart}/values.yaml")
             text = subprocess.check_output(["helm", "template", "dfs", chart])
         reused = [item for item in yaml.safe_load_all(text) if item]
-        self.assertEqual(reused, render("--name-template=dfs", NO_SPREADING))
+        # Such an upgrade also keeps the sidecars' images.
+        released = yaml.safe_load(Path("tests/chart/config/released-values.yaml").read_text())
+        images = released["csi"]["sidecars"]
+        kept = [f"--set=csi.sidecars.{name}={image}" for name, image in images.items()]
+        self.assertEqual(reused, render("--name-template=dfs", NO_SPREADING, *kept))
 
     def test_common_spellings_are_accepted(self) -> None:
         for argument, expected in [

@@ -114,10 +114,10 @@ csi:
   controllerTolerations: []
   controllerAffinity: {}
   sidecars:
-    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v5.2.0
-    resizer: registry.k8s.io/sig-storage/csi-resizer:v1.13.2
-    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.2.1
-    registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
+    provisioner: registry.k8s.io/sig-storage/csi-provisioner:v6.4.1
+    resizer: registry.k8s.io/sig-storage/csi-resizer:v2.3.1
+    snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.7.1
+    registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.18.1
 
 # Hooks that refuse an upgrade, rollback or uninstallation that would lose data.
 checks:
