@@ -23,7 +23,8 @@ tools=$(realpath -m "$here/../../target/tools/bench")
 # The system's interpreter, because an ordinary user must be able to run it.
 python=${PYTHON:-/usr/bin/python3}
 
-packages=(mpmath==1.3.0 numpy==2.4.6 safetensors==0.8.0 sympy==1.14.0)
+packages=(mpmath==1.3.0 safetensors==0.8.0 sympy==1.14.0
+    'numpy==2.4.6; python_version < "3.12"' 'numpy==2.6.0; python_version >= "3.12"')
 wanted="$("$python" -V) ${packages[*]}"
 umask 022
 if [[ $(cat "$tools/installed" 2>/dev/null) != "$wanted" ]]; then
