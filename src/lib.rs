@@ -54,8 +54,13 @@ pub mod client {
         Client, Error, File, FileSystem, Located, OpenOptions, Options, ReadDir, Writer,
     };
     pub use dfs_proto::cluster::map::{Member, MemberState};
-    pub use dfs_proto::wire::message::{MemberReport, RepairReport, StatusReport};
-    pub use dfs_proto::wire::namespace::{DirectoryEntry, Space, Totals};
+    pub use dfs_proto::wire::message::{
+        ClusterActivity, ClusterMetadataReport, Findings, MemberReport, MetadataReport,
+        RecoveryState, RepairReport, ScrubStats, StatusReport,
+    };
+    pub use dfs_proto::wire::namespace::{
+        ChunkLocation, DirectoryEntry, Extent, Source, Space, Totals,
+    };
     pub use dfs_proto::wire::quota::{Quota, QuotaLimits, QuotaUsage};
 }
 
@@ -72,6 +77,7 @@ pub mod status {
 /// Addresses, names and attributes.
 pub mod types {
     pub use dfs_proto::types::{
-        Address, Attributes, ByteRange, ClusterId, FileKind, InodeId, Name, NodeId, Timestamp,
+        Address, Attributes, ByteRange, ChunkHash, ClusterId, Epoch, FileKind, InodeId, Name,
+        NodeId, Replicas, Term, Timestamp, XattrFlags,
     };
 }

@@ -53,9 +53,10 @@ start() {
     within grep -q '^ready' "$work/$1.log"
 }
 
+# upgrade_nodes PROGRAMS NAME...
 upgrade_nodes() {
     local name
-    for name in b c a; do
+    for name in "${@:2}"; do
         within "$1/dfs" can-stop "$(address "$name")" 2>>"$work/can-stop.log"
         kill "${node[$name]}"
         wait "${node[$name]}" || fail "node $name ended with an error: $(tail -3 "$work/$name.log")"
@@ -107,6 +108,16 @@ refuses() {
     echo "   ${output##*$'\n'}"
 }
 
+# A node of this release must not become a member.
+stays_out() {
+    : >"$work/d.log"
+    launch d "$new" --join "$DFS_NODES"
+    within grep -q "$last_version first" "$work/d.log"
+    { kill -KILL "${node[d]}" && wait "${node[d]}"; } 2>/dev/null || true
+    unset 'node[d]'
+    [[ $("$last/dfs" status) != *"$(address d)"* ]] || fail "a new node has joined"
+}
+
 preinst=(sh "$root/examples/deploy/package/preinst" upgrade)
 
 echo "== an old cluster"
@@ -123,13 +134,13 @@ echo "== this release refuses the cluster"
 refuses "protocol level" "$new/dfs" can-stop "$(address b)"
 refuses "protocol level" "$new/dfs-mount" "$work/other"
 refuses "the cluster has" env "PATH=$old:$PATH" "${preinst[@]}"
-launch d "$new" --join "$DFS_NODES"
-within grep -q "$last_version first" "$work/d.log"
-{ kill -KILL "${node[d]}" && wait "${node[d]}"; } 2>/dev/null || true
-unset 'node[d]'
+stays_out
 
 echo "== the nodes step to $last_version"
-upgrade_nodes "$last"
+upgrade_nodes "$last" b a
+refuses "protocol level" "$new/dfs" --nodes "$(address a)" can-stop "$(address c)"
+stays_out
+upgrade_nodes "$last" c
 within has_level "$last_level"
 check_files "$last"
 
@@ -149,7 +160,7 @@ fi
 within env "PATH=$last:$PATH" "${preinst[@]}"
 
 echo "== all step to this release"
-upgrade_nodes "$new"
+upgrade_nodes "$new" b c a
 "$new/dfs-mount" --replace "$point"
 within has_level $((last_level + 1))
 stop_writer

@@ -86,7 +86,7 @@ impl fmt::Display for Unsupported {
         let [found, oldest, own] = [self.0, Level::OLDEST, Level::OWN].map(Level::number);
         write!(f, "has protocol level {found}, but this release supports {oldest} to {own}; ")?;
         match found < oldest {
-            true => write!(f, "upgrade it to {OLDEST_RELEASE} first"),
+            true => write!(f, "upgrade it to {OLDEST_RELEASE} first (see Upgrading in the manual)"),
             false => write!(f, "install a newer release here"),
         }
     }

@@ -1,8 +1,7 @@
 //! Bugs in the sharing of directories, which tests inject to prove that the simulator detects them.
-//! The `InjectedBug` types of the node and the client were released without room for more.
+//! The node, the client and the mount share this type, because such bugs span them.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SharingBug {
     /// The leader lets search delegations survive changes of the directory itself.
     SearchOutlivesChmod,

@@ -10,7 +10,6 @@ pub const PATH: &str = "/proc/self/mountinfo";
 
 /// One line of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MountEntry {
     pub id: u32,
     /// ID of the parent mount, which may not be visible to this process.

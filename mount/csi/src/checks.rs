@@ -13,7 +13,7 @@ use dfs::types::{Address, NodeId};
 use dfs_client::blocking::Opening;
 use dfs_proto::cluster::capacity::{capacity, usable_memory};
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
-use dfs_proto::level::Level;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::wire::message::StatusReport;
 
 use crate::args::{Cluster, Upgrade};
@@ -31,7 +31,11 @@ pub fn upgrade(new: &Upgrade, driver_name: &str, timeout: Duration) -> Result<()
         ));
     }
     let nodes = &new.cluster.nodes;
-    let report = connect(&new.cluster, timeout).and_then(|client| {
+    let client = connect(&new.cluster, timeout)?;
+    if let Err(error @ Error { status: Status::WrongVersion, .. }) = &client {
+        return Err(format!("nodes with this image could not join: {error}"));
+    }
+    let report = client.map_err(|error| error.to_string()).and_then(|client| {
         let report = client.status().map_err(|error| error.to_string())?;
         report.from_leader.then_some(report).ok_or("the cluster has no leader".into())
     });
@@ -50,9 +54,9 @@ pub fn upgrade(new: &Upgrade, driver_name: &str, timeout: Duration) -> Result<()
 
 /// Fails with the reason unless the cluster is empty.
 pub fn uninstall(cluster: &Cluster, timeout: Duration) -> Result<(), String> {
-    let paths = connect(cluster, timeout)
-        .and_then(|client| contents(&client).map_err(|error| error.to_string()))
-        .map_err(|cause| unverifiable("the cluster is empty", &cause))?;
+    let paths = connect(cluster, timeout)?
+        .and_then(|client| contents(&client))
+        .map_err(|error| unverifiable("the cluster is empty", &error.to_string()))?;
     if paths.is_empty() {
         return Ok(());
     }
@@ -64,10 +68,11 @@ pub fn uninstall(cluster: &Cluster, timeout: Duration) -> Result<(), String> {
     ))
 }
 
-fn connect(cluster: &Cluster, op_timeout: Duration) -> Result<Client, String> {
+/// The outer error is for an unusable secret.
+fn connect(cluster: &Cluster, op_timeout: Duration) -> Result<Result<Client, Error>, String> {
     let secret = cluster.secret_file.as_deref().map(SecretFile::open).transpose()?;
     let options = Options { secret, op_timeout, cache_bytes: 0 };
-    Client::connect_as(&cluster.nodes, options, Opening::Command).map_err(|error| error.to_string())
+    Ok(Client::connect_as(&cluster.nodes, options, Opening::Command))
 }
 
 fn unverifiable(claim: &str, cause: &str) -> String {

@@ -6,13 +6,13 @@
 //! queue could have held.
 #![allow(clippy::disallowed_methods)] // This module is not simulated, so it may sleep.
 
-use std::cell::Cell;
+use std::cell::OnceCell;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -25,13 +25,40 @@ const POLL_INTERVAL: Duration = Duration::from_micros(50);
 const THREADS_DEFAULT: u64 = 1 << 15;
 
 thread_local! {
-    static IS_REGISTERED: Cell<bool> = const { Cell::new(false) };
+    static READER: OnceCell<Arc<Reader>> = const { OnceCell::new() };
+}
+
+/// A thread that reads requests.
+#[derive(Debug)]
+struct Reader {
+    /// Its files in /proc.
+    stat: Option<File>,
+    syscall: Option<File>,
+    /// Whether it is in the adapter, and not in fuser.
+    is_handling: AtomicBool,
+}
+
+impl Reader {
+    /// Whether it holds no write that [`QueueWatch::begin_write`] has yet to count. In that span,
+    /// it sleeps only on the lock of fuser's table of requests.
+    fn is_idle(&self) -> bool {
+        self.stat.iter().all(|stat| is_in_state(stat, b'S'))
+            && (!self.syscall.iter().any(may_wait_for_lock) || self.is_handling.load(SeqCst))
+    }
+}
+
+/// Lasts while the adapter handles a request.
+pub(crate) struct Handling;
+
+impl Drop for Handling {
+    fn drop(&mut self) {
+        READER.with(|own| own.get().map(|it| it.is_handling.store(false, SeqCst)));
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct QueueWatch {
-    /// /proc/TID/stat of the threads that read requests.
-    readers: Mutex<Vec<File>>,
+    readers: Mutex<Vec<Arc<Reader>>>,
     received: AtomicU64,
     /// How many of those were writebacks.
     writebacks: AtomicU64,
@@ -40,12 +67,22 @@ pub(crate) struct QueueWatch {
 }
 
 impl QueueWatch {
+    /// Called by a reading thread before it may block. For a write, call [`Self::begin_write`]
+    /// first.
+    pub(crate) fn enter(&self) -> Handling {
+        let register = || {
+            let [stat, syscall] = ["stat", "syscall"]
+                .map(|name| File::open(format!("/proc/thread-self/{name}")).ok());
+            let reader = Arc::new(Reader { stat, syscall, is_handling: AtomicBool::new(false) });
+            self.readers.lock().unwrap_or_else(PoisonError::into_inner).push(reader.clone());
+            reader
+        };
+        READER.with(|own| own.get_or_init(register).is_handling.store(true, SeqCst));
+        Handling
+    }
+
     /// Called by the reading thread after it has passed a request to the server.
     pub(crate) fn on_received(&self) {
-        if !IS_REGISTERED.replace(true) {
-            let stat = File::open("/proc/thread-self/stat");
-            self.readers.lock().unwrap_or_else(PoisonError::into_inner).extend(stat);
-        }
         self.received.fetch_add(1, SeqCst);
     }
 
@@ -77,20 +114,27 @@ impl QueueWatch {
         tracing::debug!("the request queue is empty, and its readers are asleep");
     }
 
-    /// Checks the stages in the order in which a write passes them. A reader does not sleep between
-    /// taking a write from the queue and [`QueueWatch::begin_write`].
+    /// Checks the stages in the order in which a write passes them.
     fn is_idle(&self, device: &File) -> bool {
         let mut queue = [PollFd::new(device.as_fd(), PollFlags::POLLIN)];
         poll(&mut queue, PollTimeout::ZERO).is_ok()
             && queue[0].revents().is_some_and(|events| !events.contains(PollFlags::POLLIN))
-            && self.readers.lock().unwrap_or_else(PoisonError::into_inner).iter().all(is_asleep)
+            && self
+                .readers
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .iter()
+                .all(|it| it.is_idle())
             && self.writes.load(SeqCst) == 0
     }
 }
 
-/// Whether the thread is in an interruptible sleep, or has exited.
-fn is_asleep(stat: &File) -> bool {
-    is_in_state(stat, b'S')
+/// Whether the thread's /proc/TID/syscall shows a wait on a futex, or that it has woken up.
+fn may_wait_for_lock(syscall: &File) -> bool {
+    let mut line = [0; 16];
+    let futex = format!("{} ", libc::SYS_futex);
+    syscall.read_at(&mut line, 0).is_ok()
+        && (line.starts_with(futex.as_bytes()) || line.starts_with(b"running"))
 }
 
 /// Whether the thread's /proc/TID/stat shows this state, or the thread has exited.
@@ -106,4 +150,36 @@ fn threads() -> u64 {
     let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let count = load.split(['/', ' ']).nth(4).and_then(|count| count.parse().ok());
     count.filter(|count| *count > 0).unwrap_or(THREADS_DEFAULT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reader_that_waits_for_a_lock_is_idle_only_in_the_adapter() {
+        for is_in_adapter in [false, true] {
+            let (watch, lock) = (QueueWatch::default(), Mutex::new(()));
+            let held = lock.lock().unwrap();
+            let is_idle = std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let _handling = Some(watch.enter()).filter(|_| is_in_adapter);
+                    watch.on_received();
+                    drop(lock.lock());
+                });
+                while watch.received.load(SeqCst) == 0 {
+                    std::thread::yield_now();
+                }
+                let reader = watch.readers.lock().unwrap()[0].clone();
+                while !is_in_state(reader.stat.as_ref().unwrap(), b'S') {
+                    std::thread::yield_now();
+                }
+
+                let is_idle = reader.is_idle();
+                drop(held);
+                is_idle
+            });
+            assert_eq!(is_idle, is_in_adapter);
+        }
+    }
 }

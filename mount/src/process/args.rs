@@ -625,7 +625,9 @@ mod tests {
     fn threads_come_from_flag_option_or_environment() {
         let threads = |line: &str, variable: &str| {
             let words: Vec<OsString> = line.split(' ').map(Into::into).collect();
-            parse(words.clone(), |_| Some(variable.into())).ok().map(|extra| extra.threads)
+            parse(words, |name| (name == driver::THREADS_VARIABLE).then(|| variable.into()))
+                .ok()
+                .map(|args| args.threads)
         };
         assert_eq!(threads("dfs-mount --threads 0 /mnt", "5"), Some(0));
         assert_eq!(threads("dfs-mount -o ro,threads=3 /mnt", "many"), Some(3));

@@ -1,9 +1,9 @@
 //! Mounts and unmounts with mount(2) or the setuid helper `fusermount3`, and turns failures into
 //! actionable messages.
 //!
-//! fuser 0.18.0 can mount too, but it unmounts by path, so after an external unmount it may remove
-//! a newer mount at the same path. A [`Mount`] instead records its superblock's device number, and
-//! unmounts that device only while the superblock still exists.
+//! fuser can mount too, but cannot hand a mount over to another process. A [`Mount`] records its
+//! superblock's device number, and unmounts that device only while the superblock still exists, so
+//! it never removes a newer mount at the same path.
 //!
 //! This code must not access the mount point after mounting, because it would deadlock waiting for
 //! its own process. The exception is [`await_root_permissions`], which runs while another thread

@@ -200,30 +200,6 @@ fn every_report_survives_a_crash() {
 }
 
 #[test]
-fn a_file_that_0_7_0_has_recorded_as_damaged_fails_one_open() {
-    let world = &mut caching_world(1);
-    let out = make(world, ROOT, "out", NewKind::Directory);
-    let file = make(world, out, "f", NewKind::File);
-    assert!(!sync_fails(world, ROOT));
-    // The directory has yet to fail a create, and two jobs have changed the file.
-    let records = [
-        [8, out.0, 0, 0],
-        [0x3_0000_030b, out.0, ROOT.0, 1],
-        [0x3_0000_020b, file.0, out.0, 2],
-        [0x4_0000_020b, file.0, out.0, 2],
-    ];
-    world.ledgers[0] = records.as_flattened().iter().flat_map(|it| it.to_le_bytes()).collect();
-
-    for is_first in [true, false] {
-        world.crash();
-        world.deliver();
-        assert_eq!([read_fails(world, file), create_fails(world, out)], [is_first; 2]);
-    }
-    let mut kinds = world.ledgers[0].iter().step_by(32);
-    assert!(kinds.all(|kind| *kind != 11), "a rollback would find the damage again");
-}
-
-#[test]
 fn loss_in_an_unknown_directory_is_reported_in_all() {
     let world = &mut caching_world(1);
     let [a, b, c] = ["a", "b", "c"].map(|name| make(world, ROOT, name, NewKind::Directory));

@@ -402,6 +402,11 @@ impl Node {
         self.metadata.tasks.revocations()
     }
 
+    /// For tests, which make the leader demote nodes this way.
+    pub fn set_metadata_nodes(&mut self, count: usize) {
+        self.io.config.metadata_nodes = count;
+    }
+
     pub fn inject_sharing_bug(&mut self, bug: SharingBug) {
         self.io.sharing_bug = Some(bug);
     }

@@ -79,6 +79,10 @@ pub(crate) enum Stage {
 /// Why this node sent a request. Determines how the response is handled.
 #[derive(Clone, Debug)]
 pub(crate) enum Purpose {
+    /// Fetches the map of the cluster that this node is about to join.
+    CheckLevel {
+        candidate: Address,
+    },
     Join {
         candidate: Address,
     },

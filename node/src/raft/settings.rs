@@ -58,8 +58,7 @@ impl Settings {
             id: me.0,
             heartbeat_tick: ticks(self.heartbeat),
             // One tick more than `election`, because the first tick after a message may follow
-            // immediately. Leaders of older releases assume that a voter rejects candidates for at
-            // least `election` after each leader message.
+            // immediately.
             election_tick: ticks(self.election) + 1,
             applied,
             max_size_per_msg: APPEND_BYTES_MAX as u64,

@@ -656,8 +656,7 @@ pub(super) fn plan_chunk(
     let mut targets = order.iter().take(needed);
     let surplus = chunk.holders.iter().filter(|&&holder| map.is_live(holder)).count() > needed;
     if chunk.sole_zone(map).is_some() {
-        let candidates = order.len();
-        let mut candidates = order.iter().take(candidates);
+        let mut candidates = order.iter();
         if let Some(node) = candidates.find(|&&node| chunk.gains_zone_on(map, node) && fits(node)) {
             backlog.misplaced += 1;
             backlog.misplaced_bytes += length;

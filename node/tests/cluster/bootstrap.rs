@@ -4,6 +4,8 @@
 use dfs_proto::peers::Peers;
 use dfs_proto::wire::handshake::ProcessKind;
 
+use dfs_proto::wire::membership::{AddressClaim, ClusterContents};
+
 use super::*;
 
 /// Whether all running nodes are ready, in the same cluster.
@@ -121,7 +123,15 @@ fn forms_new_cluster_if_rejoin_fails() {
     world.current_client = 200;
     world.clients.insert(world.current_client, caller);
     world.start_rejoining(1);
-    let call = Request::Rejoin { old_cluster: ClusterId(7), join_at: address(9) };
+    let call = Request::Claim(AddressClaim {
+        cluster: ClusterId(7),
+        join_at: address(9),
+        epoch: Epoch(1),
+        contents: ClusterContents::Files,
+        is_serving: true,
+        can_yield: true,
+        unused: false,
+    });
     world.call_node(1, call, Bytes::new()).unwrap();
     world.run(Duration::from_secs(3));
     assert!(!world.node(1).is_ready(), "the node must first try to join the old cluster");

@@ -210,8 +210,7 @@ fn repair_completion_is_reported_immediately() {
 /// a new ID.
 #[test]
 fn demoted_node_needs_new_id_to_vote() {
-    let mut world = World::three_nodes(406);
-    world.metadata_nodes = 3;
+    let mut world = World::new(406);
     world.start(1, Start::Bootstrap { replicas: 2 });
     (2..=4).for_each(|port| world.join(port, &[1]));
     world.run_until("all ready", |world| world.all_ready() && has_voters(world, 3));
@@ -224,6 +223,7 @@ fn demoted_node_needs_new_id_to_vote() {
     let old = world.node(standby).id();
     let other = 1 + standby % 4;
     let claim = store(&mut world, &[standby, other]);
+    world.limit_metadata_nodes(3);
     world.run_until("the standby is demoted", |world| is_data_node(world, standby));
     assert_eq!(world.node(standby).id(), old, "a demoted node must keep its ID");
     world.run(Duration::from_secs(5));
@@ -244,13 +244,15 @@ fn demoted_node_needs_new_id_to_vote() {
 #[test]
 fn data_nodes_change_id_one_at_a_time() {
     let mut world = World::new(407);
-    world.metadata_nodes = 6;
+    world.metadata_nodes = 9;
     world.start(1, Start::Bootstrap { replicas: 2 });
     (2..=9).for_each(|port| world.join(port, &[1]));
     let data_nodes = |world: &World| {
         let ports = world.nodes.keys().copied();
         ports.filter(|&port| is_data_node(world, port)).collect::<Vec<u16>>()
     };
+    world.run_until("all ready", World::all_ready);
+    world.limit_metadata_nodes(6);
     world.run_until("three data nodes", |world| world.all_ready() && data_nodes(world).len() == 3);
     world.call(Request::OpenSession { is_caching: false }).unwrap();
     let at = data_nodes(&world);

@@ -57,6 +57,28 @@ fn level_rises_after_last_old_node_leaves() {
     assert!(world.lookup("kept").is_ok());
 }
 
+#[test]
+fn undecodable_entry_is_never_skipped() {
+    let mut world = World::new(310);
+    world.injected_bug = Some(dfs_node::node::InjectedBug::RaiseUnasked);
+    world.start(1, Start::Bootstrap { replicas: 2 });
+    (world.level, world.injected_bug) = (Level::OLDEST, None);
+    [2, 3].into_iter().for_each(|port| world.join(port, &[1]));
+    let is_halted = |world: &World, port| world.node(port).group().is_some_and(|it| it.is_halted());
+    world.run_until("the old nodes halt", |world| is_halted(world, 2) && is_halted(world, 3));
+    let applied = world.node(2).namespace().applied();
+
+    world.kill(1);
+    world.join(1, &[2, 3]); // This proves that the node which applied the entry is gone.
+    world.run(Duration::from_secs(90));
+
+    for port in [2, 3] {
+        let report = world.node(port).report();
+        assert_eq!((report.applied, report.metadata.skipped), (applied, 0));
+        assert!(report.why_degraded.unwrap().contains("has protocol level"));
+    }
+}
+
 /// With `--peers`, a new cluster raises its protocol level immediately. That must not lock out a
 /// node of an old release that is only restarting.
 #[test]

@@ -100,7 +100,8 @@ fn preempted_nodes_hand_over_votes_and_endangered_chunks_first() {
 /// A data node takes a new ID to replace a draining voter, and is signalled at that moment.
 #[test]
 fn rejoining_node_records_its_replicas_before_it_drains() {
-    let mut world = start(World { metadata_nodes: 3, ..World::new(9) }, 4, 1);
+    let mut world = start(World::new(9), 4, 1);
+    world.limit_metadata_nodes(3);
     world.run(Duration::from_secs(15));
     let hashes = store(&mut world, 18);
     let ids = Vec::from_iter((1..=4).map(|port| (port, world.node(port).id())));

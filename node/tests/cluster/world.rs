@@ -188,6 +188,12 @@ impl World {
         self.drain(port);
     }
 
+    /// Makes the leader demote the metadata nodes beyond this number.
+    pub fn limit_metadata_nodes(&mut self, count: usize) {
+        self.metadata_nodes = count;
+        self.nodes.values_mut().for_each(|(node, _)| node.set_metadata_nodes(count));
+    }
+
     pub fn join(&mut self, port: u16, to: &[u16]) {
         self.start(port, Start::Join(to.iter().map(|&port| address(port)).collect()));
     }

@@ -44,22 +44,20 @@ pub(crate) fn run(
 ) -> Result<String, Failure> {
     let started = Instant::now();
     let mut timeout = Timeout::new(timeout);
-    let sessions = store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
-    if let Some(reason) = outdated_clients(&sessions) {
-        return Err(Failure::new(format!("{name} must not stop now: {reason}")));
-    }
-
     loop {
         let waited = started.elapsed();
         let report = leader_report(store)?;
         let member = find(&report, name)?;
         let silent = unconfirmed_member(&report, member, waited);
-        let reason = match (stop_blocker(&report, member, stop), silent) {
+        let sessions =
+            store.sessions(None).map_err(|status| Failure::status("sessions", status))?;
+        let silent = silent
+            .map(|it| format!("{} is not responding, or is still catching up", it.member.address));
+        let blocker = stop_blocker(&report, member, stop).or_else(|| outdated_clients(&sessions));
+        let reason = match (blocker, silent.or_else(|| unidentified_mount(&report, &sessions))) {
             (Some(reason), _) => reason,
             (None, None) => return Ok(format!("{name} may stop now\n")),
-            (None, Some(other)) if timeout.is_over() => {
-                format!("{} is not responding, or is still catching up", other.member.address)
-            }
+            (None, Some(unknown)) if timeout.is_over() => unknown,
             (None, Some(_)) => {
                 interrupt::pause(HEARTBEAT_POLL)?;
                 continue;
@@ -93,6 +91,14 @@ fn outdated_clients(sessions: &[SessionReport]) -> Option<String> {
         count => format!(", and {count} more that `dfs sessions` lists"),
     };
     Some(format!("{first} {}{more}", Unsupported(*level)))
+}
+
+/// Names a mount that may be too old. Only nodes of the previous release admit such a one.
+fn unidentified_mount(report: &StatusReport, sessions: &[SessionReport]) -> Option<String> {
+    let mount = sessions.iter().find(|session| session.is_mount && session.origin.is_none())?;
+    (report.metadata.level < Level::OWN).then(|| format!(
+        "the release of {} is unknown, because it has not reached this leader; wait for it, or run \
+         `dfs evict`", place_text(mount)))
 }
 
 /// Returns the live or draining member with this address or ID.

@@ -265,6 +265,7 @@ fn dispatch(global: &Global, store: &Store, operands: &Operands) -> Result<(), F
                 compress: *compress,
                 is_automatic: false,
             };
+            store.check_level()?;
             let restored = save::restore::run(store, path.as_ref(), &options)?;
             print_either(json, || restored.json(), || restored.text())
         }

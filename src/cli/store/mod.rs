@@ -16,6 +16,7 @@ use dfs_client::blocking::Opening;
 use dfs_client::blocking::queries::attributes;
 use dfs_client::{Call, Client, Error, ReadDir, Reply};
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::status::Status;
 use dfs_proto::types::{
     Attributes, ByteRange, ChunkHash, FileKind, InodeId, Name, NodeId, Timestamp,
@@ -71,6 +72,18 @@ impl Store {
                 .map(Store::new)
                 .map_err(|error| unreachable(global, error))
         })
+    }
+
+    /// Fails if the cluster's protocol level is too low. A session that opens early does not check
+    /// it.
+    pub fn check_level(&self) -> Result<(), Failure> {
+        let report = self.report().map_err(|error| Failure::status("status", error.status))?;
+        match report.metadata.level {
+            level if level < Level::OLDEST => {
+                Err(Failure::new(format!("the cluster {}", Unsupported(level))))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Starts connecting and returns immediately. Useful for inspecting a cluster that may have no

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_proto::compression::{self};
+use dfs_proto::compression;
 use dfs_proto::time::Time;
 
 use crate::ids::TransferId;

@@ -357,7 +357,7 @@ fn percent_used(space: &Space) -> u128 {
     }
 }
 
-/// The memory limit for metadata, unless the node is too old to report it.
+/// The memory limit for metadata, if the report has it.
 pub fn metadata_limit(report: &StatusReport) -> Option<u64> {
     Some(report.findings.namespace_bytes_max).filter(|limit| *limit > 0)
 }

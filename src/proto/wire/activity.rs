@@ -82,8 +82,6 @@ pub struct NodeActivity {
     pub history: Vec<Sample>,
 }
 
-impl NodeActivity {}
-
 /// A node's queue depths and delegation counts. Any node may report `log`. The other fields are
 /// nonzero only on the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

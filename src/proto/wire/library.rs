@@ -8,7 +8,7 @@ use crate::types::{InodeId, Name};
 
 /// Once there are this many sessions, only mounts and commands can open more.
 pub const LIBRARY_SESSIONS_MAX: usize = SESSIONS_MAX - SESSIONS_MAX / 8;
-/// The refusal at that limit. [`Status`] cannot grow, and the library takes no locks.
+/// The refusal at that limit. It is unambiguous, because the library takes no locks.
 pub const TOO_MANY_SESSIONS: Status = Status::NoLocks;
 
 /// Describes a file that is to become `name` in `parent`. It gets the directory's quota and replica

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 /// What a mount's write delegations and store claims do not show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Risk {
     #[default]
     None,
@@ -52,7 +51,6 @@ pub struct MountAtRisk {
 
 /// Why the cluster may lack a mount's changes. The first variant that applies is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum MountState {
     /// It may buffer changes, and does not respond. Snapshots are partial meanwhile.
     Silent { grace_left_ms: u64 },

@@ -272,7 +272,6 @@ pub struct WriteIf {
 
 /// The condition of `Op::WriteIf`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum WriteCondition {
     None,
     /// The extents in the `replaced_range` have this `extents_digest`.

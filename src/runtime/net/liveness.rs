@@ -57,7 +57,6 @@ impl TcpState {
 
 /// The result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Verdict {
     Alive,
     /// TCP gets no answer. Connections tend to die together, and finding that out one by one would

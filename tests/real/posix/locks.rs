@@ -510,6 +510,7 @@ fn signal_ends_a_wait_that_the_mount_cannot_see() {
     require!(Fuse, UtilLinux);
     let cluster = Cluster::start(1);
     let mount = Mount::blind(&["--nodes", &cluster.addresses()]);
+    File::create(mount.path().join("f")).unwrap();
     let mut holder = Locker::on(&mount.path().join("f"));
     holder.ok("flock 0 ex");
 

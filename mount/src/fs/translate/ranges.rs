@@ -37,8 +37,12 @@ pub(super) fn copy(
     if target.length == 0 && range.length > 0 {
         return Err(Status::FileTooLarge);
     }
-    // Cap the length, because the FUSE reply has only 32 bits for the number of bytes copied.
-    let length = target.length.min(u64::from(u32::MAX));
+    // The reply has 32 bits for the number of bytes copied. A program continues after a short copy,
+    // so end that at a slot boundary, where chunks can be shared.
+    let length = match target.length > u32::MAX.into() {
+        true => (1 << 32) - limits::SLOT_BYTES,
+        false => target.length,
+    };
     let call = Call::Copy { from, from_offset, to, to_offset, length, kill_privileges };
     Ok((length > 0).then_some(call))
 }

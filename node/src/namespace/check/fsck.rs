@@ -11,7 +11,7 @@ use dfs_proto::posix::xattr::{XattrFlags, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, InodeId, Name, NodeId, ROOT, SessionId, UploadId};
 use dfs_proto::wire::fsck::{
-    Check, Checked, Flaw, FoundName, InodeCounts, Position, Rule, Sums, TablesSlice, Upload,
+    Check, Checked, Flaw, InodeCounts, Position, Rule, Sums, TablesSlice, Upload,
 };
 
 use crate::namespace::ops::holders::count_replicas;
@@ -78,10 +78,6 @@ impl Namespace {
             Check::Unreadable { after } => {
                 let (inos, next) = self.unreadable_files(*after);
                 Checked::Unreadable { inos, next }
-            }
-            Check::Names { after, wanted } => {
-                let (names, next) = self.names_of(after.as_ref(), wanted);
-                Checked::Names { names, next }
             }
             Check::VisibleNames { after, wanted } => self.visible_names(after.as_ref(), wanted),
             Check::Recorded { node, items } => Checked::Items(self.recorded(*node, items)),
@@ -453,28 +449,6 @@ impl Namespace {
         self.store.chunk(hash).is_none_or(|chunk| {
             !chunk.holders.iter().any(|&holder| self.header.map.is_live(holder))
         })
-    }
-
-    /// Returns the next entries that refer to a directory or to one of the `wanted` inodes, and the
-    /// entry after which to resume. `wanted` must be sorted.
-    fn names_of(
-        &self,
-        after: Option<&(InodeId, Name)>,
-        wanted: &[InodeId],
-    ) -> (Vec<FoundName>, Option<(InodeId, Name)>) {
-        let mut names = Vec::new();
-        let after = after.map(|(directory, name)| (*directory, NameBytes::from(name.as_bytes())));
-        for (visits, (directory, bytes, entry)) in self.store.all_entries_after(after).enumerate() {
-            let Ok(name) = Name::new(bytes.to_vec()) else { continue };
-            if wanted.binary_search(&entry.ino).is_ok() || self.store.directory(entry.ino).is_some()
-            {
-                names.push(FoundName { directory, name: name.clone(), ino: entry.ino });
-            }
-            if visits + 1 >= COMMAND_VISITS_MAX {
-                return (names, Some((directory, name)));
-            }
-        }
-        (names, None)
     }
 
     /// Filters `items` to the uploads for which the node is a recorded holder.

@@ -89,9 +89,21 @@ impl Namespace {
         if depth >= SUBTREE_DEPTH_MAX {
             return Err(Status::Loop);
         }
-        let mut image_inode = self.store.directory(image).cloned().ok_or(Status::Stale)?;
+        let mut image_inode = self.load_image(image)?;
         let outcome = self.freeze_entries(directory, image, &mut image_inode, depth, budget);
-        if let (Ok(()), Some(frozen)) = (outcome, image_inode.frozen_mut()) {
+        self.store_image(directory, image, image_inode, outcome.is_ok());
+        outcome.map(|()| image)
+    }
+
+    #[inline(never)] // Keeps the recursion's stack frames small.
+    fn store_image(
+        &mut self,
+        directory: InodeId,
+        image: InodeId,
+        mut image_inode: Box<Inode>,
+        is_finished: bool,
+    ) {
+        if is_finished && let Some(frozen) = image_inode.frozen_mut() {
             // Equal subtree IDs mean equal contents. If the previous image was freed but nothing
             // has changed since, the new image therefore reuses its ID.
             let last = self.store.directory(directory).and_then(Inode::sharing);
@@ -100,8 +112,12 @@ impl Namespace {
             let subtree_id = frozen.subtree_id;
             self.store.change_sharing(directory, |sharing| sharing.subtree_id = subtree_id);
         }
-        self.store.change_inode(image, |inode| *inode = image_inode);
-        outcome.map(|()| image)
+        self.store.change_inode(image, |inode| *inode = *image_inode);
+    }
+
+    #[inline(never)] // Keeps the recursion's stack frames small.
+    fn load_image(&self, image: InodeId) -> Result<Box<Inode>, Status> {
+        self.store.directory(image).cloned().map(Box::new).ok_or(Status::Stale)
     }
 
     /// The directory's frozen image, which may be unfinished. Any change in the subtree drops it.

@@ -44,21 +44,18 @@ impl Namespace {
             None if self.store.sessions().len() >= limits::SESSIONS_MAX => {
                 return Err(Status::Busy);
             }
-            None => {
-                let last_inode = InodeId(0);
-                Session {
-                    state: SessionState::Open,
-                    answered_below: 1,
-                    oldest_open_upload: 1,
-                    outcomes: 0,
-                    deleted_uploads: Box::default(),
-                    is_caching,
-                    reserved: 0,
-                    last_inode,
-                    last_step: 0,
-                    blocks: Default::default(),
-                }
-            }
+            None => Session {
+                state: SessionState::Open,
+                answered_below: 1,
+                oldest_open_upload: 1,
+                outcomes: 0,
+                deleted_uploads: Box::default(),
+                is_caching,
+                reserved: 0,
+                last_inode: InodeId(0),
+                last_step: 0,
+                blocks: Default::default(),
+            },
         };
         self.store.put_session(id, Some(session));
         self.effects.push(Effect::SessionOpened(id));

@@ -136,7 +136,7 @@ impl ChunkRecord {
             .bytes(&hash.0)
             .word(self.upload_id.session.0)
             .word(self.upload_id.counter);
-        // Older levels hash only the length.
+        // With the defaults of the other fields, this is the length, as in the oldest records.
         let sizes = u64::from(self.local_on) << 56
             | u64::from(self.compressed_on) << 48
             | u64::from(self.compressed_size) << 32

@@ -68,6 +68,7 @@ impl Node {
             Ok(entry) => entry,
             Err(reason) => {
                 tracing::error!(index, "this node applies no more changes: a log entry {reason}");
+                self.metadata.checkpoints.undecodable = Some((index, reason.to_string()));
                 return false;
             }
         };

@@ -11,7 +11,6 @@ use dfs_proto::wire::message::{
 use crate::node::config::HEARTBEAT_LATE;
 use crate::node::core::Node;
 use crate::node::leader::{Load, has_space_without};
-use crate::node::membership::join::why_outdated;
 use crate::node::membership::recovery::recovery_report;
 
 impl Node {
@@ -55,7 +54,7 @@ impl Node {
             why_degraded: self
                 .formation
                 .explain(io.cluster)
-                .or_else(|| why_outdated(io))
+                .or_else(|| self.joining.why_outdated(io))
                 .or_else(|| self.why_degraded()),
             applied: namespace.applied(),
             inodes: usage.inodes,
@@ -83,6 +82,9 @@ impl Node {
 
     /// Explains a lack of nodes, and names one that the leader has had to refuse.
     fn why_degraded(&self) -> Option<String> {
+        if let Some(reason) = self.metadata.why_undecodable() {
+            return Some(reason);
+        }
         let lack = self.io.map.why_degraded()?;
         Some(match self.leading.as_ref().and_then(|leader| leader.members.too_old.as_ref()) {
             Some(node) => {

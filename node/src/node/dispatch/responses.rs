@@ -42,6 +42,15 @@ impl Node {
 
     fn on_response(&mut self, purpose: Purpose, from: NodeId, response: Response, payload: Bytes) {
         match (purpose, response) {
+            (Purpose::CheckLevel { candidate }, Response::Map(Some(map))) => {
+                self.joining.on_reply();
+                if self.joining.on_candidate_map(&self.io, &map) {
+                    self.joining.ask(&mut self.io, candidate);
+                }
+            }
+            (purpose @ Purpose::CheckLevel { .. }, Response::Map(None)) => {
+                self.on_failure(purpose, Status::NotMember.into())
+            }
             (Purpose::Join { .. }, Response::Joined { map }) => self.on_joined(&map),
             (Purpose::Survey { round, address }, Response::Surveyed { cluster, state }) => {
                 self.on_peer_surveyed(&address, false);
@@ -172,7 +181,7 @@ impl Node {
     fn on_failure(&mut self, purpose: Purpose, failure: Failure) {
         let now = self.io.now;
         match purpose {
-            Purpose::Join { candidate } => {
+            Purpose::CheckLevel { candidate } | Purpose::Join { candidate } => {
                 if matches!(failure.status, Status::NotLeader | Status::NotMember | Status::Busy) {
                     self.joining.on_reply();
                 }

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_proto::cluster::map::ClusterMap;
-use dfs_proto::level::{Level, Unsupported};
+use dfs_proto::level::{Level, OLDEST_RELEASE, Unsupported};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -191,7 +191,11 @@ impl Formation {
     /// Called when a node has connected whose release is too old to be understood. It may have come
     /// to claim this node's address.
     pub(crate) fn on_outdated_node(&mut self, now: Time, peer: &str, level: Level) {
-        let reason = format!("the node at {peer}, which expects one here, {}", Unsupported(level));
+        let reason = format!(
+            "a node at {peer} keeps connecting, so its cluster may still be running; it {}, or \
+             stop it",
+            Unsupported(level)
+        );
         self.stand_back(now, reason);
     }
 
@@ -465,7 +469,10 @@ impl Formation {
         for (address, reply) in &round.replies {
             if *reply == SurveyReply::OtherRelease {
                 return Verdict::Wait(format!(
-                    "{address} runs a release that cannot work with this one"
+                    "{address} speaks none of this release's protocol levels, {} to {}; if it is \
+                     older, upgrade it to {OLDEST_RELEASE} first",
+                    Level::OLDEST.number(),
+                    Level::OWN.number()
                 ));
             }
             let SurveyReply::State { node, state, .. } = reply else { continue };
@@ -654,7 +661,7 @@ mod tests {
             ),
             (state(30, 0, ClusterState::None { peers: Vec::new() }), "without --peers"),
             (SurveyReply::OtherCluster, "waiting"),
-            (SurveyReply::OtherRelease, "n:3 runs a release that cannot"),
+            (SurveyReply::OtherRelease, "n:3 speaks none of this release"),
         ];
         for (other, why) in others {
             let mut formation = lowest_node();

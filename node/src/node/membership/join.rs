@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use dfs_proto::cluster::map::MemberState;
+use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::level::{Level, Unsupported};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -56,6 +56,10 @@ pub(crate) struct Joining {
     /// Whether a node that is not in the map has sent a message since the last round. The map may
     /// be outdated.
     pub saw_unknown_node: bool,
+    /// Whether the cluster's level lets this node join.
+    may_join: bool,
+    /// The cluster's level, while that keeps this node out.
+    unsupported: Option<Level>,
     /// When this node last logged that its address belongs to another node.
     warned: Option<Time>,
     /// Each candidate's latest failure that has not been logged yet.
@@ -81,6 +85,8 @@ impl Joining {
             next_round: now,
             heartbeat_late: None,
             saw_unknown_node: false,
+            may_join: false,
+            unsupported: None,
             warned: None,
             failures: BTreeMap::new(),
             log_failures_at: now + STARTUP_GRACE,
@@ -165,11 +171,36 @@ impl Joining {
         }
     }
 
-    /// Called periodically. A cluster of the previous release may be below its level. This node
-    /// joins nevertheless, because a new cluster rises only once all listed nodes have, but it can
-    /// neither fetch the namespace nor serve until then.
+    /// Called with the map of a candidate's cluster, before this node joins it. Returns whether it
+    /// may.
+    ///
+    /// A cluster of the previous release may be below that release's level. Its older members and
+    /// mounts could not reach the replicas on this node, so it stays out. But a cluster that is
+    /// forming rises only once all listed nodes have joined.
+    pub(crate) fn on_candidate_map(&mut self, io: &Io, map: &ClusterMap) -> bool {
+        let is_acceptable = map.level >= Level::OLDEST || map.awaited.contains(&io.config.address);
+        self.unsupported = (!is_acceptable).then_some(map.level);
+        self.may_join = is_acceptable;
+        is_acceptable
+    }
+
+    /// Explains why this node cannot join or serve, if the cluster's level is too low.
+    pub(crate) fn why_outdated(&self, io: &Io) -> Option<String> {
+        if io.map.level < Level::OLDEST {
+            return Some(format!(
+                "the new cluster is still at protocol level {}, and this release needs {}; start all \
+             nodes in --peers, or upgrade the first of them, which has founded it",
+                io.map.level.number(),
+                Level::OLDEST.number()
+            ));
+        }
+        let level = self.unsupported.filter(|_| io.cluster.0 == 0)?;
+        Some(format!("cannot join: the cluster {}", Unsupported(level)))
+    }
+
+    /// Called periodically.
     pub(crate) fn warn_if_outdated(&mut self, io: &Io) {
-        if let Some(reason) = why_outdated(io).filter(|_| io.now >= self.log_failures_at) {
+        if let Some(reason) = self.why_outdated(io).filter(|_| io.now >= self.log_failures_at) {
             self.log_failures_at = io.now + WARN_INTERVAL;
             tracing::warn!("{reason}");
         }
@@ -207,7 +238,6 @@ impl Joining {
     }
 
     pub(crate) fn request_join(&mut self, io: &mut Io) {
-        let member = io.member();
         let pool = &self.candidates | &members(io);
         let mut addresses = match self.leader {
             _ if io.now < self.claimant_only_until => BTreeSet::new(),
@@ -216,9 +246,24 @@ impl Joining {
         };
         addresses.extend(self.leader.clone());
         addresses.extend(self.claimant.clone().filter(|_| io.now >= self.claims_from));
-        for address in addresses {
-            let purpose = Purpose::Join { candidate: address.clone() };
-            io.request_at(address, Request::Join { member: member.clone() }, purpose);
+        addresses.into_iter().for_each(|address| self.ask(io, address));
+    }
+
+    /// Sends a join request, or first asks for the cluster's level.
+    pub(crate) fn ask(&self, io: &mut Io, candidate: Address) {
+        let address = candidate.clone();
+        if self.may_join || io.cluster.0 != 0 {
+            io.request_at(
+                address,
+                Request::Join { member: io.member() },
+                Purpose::Join { candidate },
+            );
+        } else {
+            io.request_at(
+                address,
+                Request::Map { known: Epoch(0) },
+                Purpose::CheckLevel { candidate },
+            );
         }
     }
 
@@ -258,17 +303,6 @@ impl Joining {
         self.cursor = next.last().copied().cloned();
         next.into_iter().cloned().collect()
     }
-}
-
-/// Explains why this node cannot serve, if the cluster's level is too low.
-pub(crate) fn why_outdated(io: &Io) -> Option<String> {
-    (io.map.level < Level::OLDEST).then(|| {
-        format!(
-            "the cluster {}. A new cluster rises by itself once all its nodes have joined; if it \
-             does not, upgrade the node that has founded it, which is the first of --peers",
-            Unsupported(io.map.level)
-        )
-    })
 }
 
 /// The addresses of the other members.
@@ -332,6 +366,25 @@ mod tests {
 
     fn address(port: u16) -> Address {
         Address::Tcp { host: "node".into(), port }
+    }
+
+    #[test]
+    fn joins_a_cluster_below_the_oldest_level_only_if_it_is_awaited() {
+        let config = NodeConfig::new(address(1), 1 << 30, Start::Join(vec![address(2)]));
+        let mut joining = Joining::new(&config, Time(0));
+        let io = Io::new(config, Time(0), Timestamp::default(), 1);
+        let old =
+            ClusterMap { level: Level::new(Level::OLDEST.number() - 1), ..Default::default() };
+        let awaiting = |port| ClusterMap { awaited: vec![address(port)], ..old.clone() };
+
+        for map in [old.clone(), awaiting(3)] {
+            assert!(!joining.on_candidate_map(&io, &map));
+            assert!(joining.why_outdated(&io).unwrap().contains("cannot join"));
+        }
+        for map in [awaiting(1), ClusterMap::default()] {
+            assert!(joining.on_candidate_map(&io, &map));
+            assert_eq!(joining.why_outdated(&io), None);
+        }
     }
 
     #[test]

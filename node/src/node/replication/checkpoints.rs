@@ -21,6 +21,8 @@ pub(crate) struct Checkpoints {
     /// On the leader: the last log index for which the leader warned that skipping must wait for an
     /// unreachable voter. Prevents repeated warnings.
     pub skip_warned_index: u64,
+    /// The index of the last entry that this node could not decode, and the reason.
+    pub undecodable: Option<(u64, String)>,
     /// On the leader: whether the voters have diverged with no majority.
     pub has_no_majority: bool,
 }

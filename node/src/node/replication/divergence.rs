@@ -58,8 +58,18 @@ impl MetadataStore {
         }
     }
 
-    /// Skips the entry that could not be applied, once the leader has ordered the skip.
+    /// Explains the halt, if this node cannot decode its next entry.
+    pub(crate) fn why_undecodable(&self) -> Option<String> {
+        let (index, reason) = self.checkpoints.undecodable.as_ref()?;
+        (*index == self.namespace.applied() + 1).then(|| format!("log entry {index} {reason}"))
+    }
+
+    /// Skips the entry that could not be applied, once the leader has ordered the skip. One that
+    /// cannot be decoded is never skipped, because another release may have applied it.
     pub(crate) fn skip(&mut self, index: u64) {
+        if self.why_undecodable().is_some() {
+            return;
+        }
         self.checkpoints.skipped = self.checkpoints.skipped.max(index);
         if self.is_halted()
             && self.namespace.applied() + 1 == index

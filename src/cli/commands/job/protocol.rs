@@ -26,7 +26,8 @@ pub(crate) struct JobSpec {
     pub hosts: Vec<Host>,
     #[serde(flatten)]
     pub ssh: Ssh,
-    /// `--no-mount`.
+    /// `--no-mount`. Absent from the records of old jobs, which may still be running.
+    #[serde(default)]
     pub no_mount: bool,
 }
 

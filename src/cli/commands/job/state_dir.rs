@@ -65,8 +65,10 @@ pub(crate) struct Record {
     /// Directories that were created for the mount point, outermost first.
     pub made: Vec<PathBuf>,
     /// See [`host_id`].
+    #[serde(default)]
     pub host_id: String,
     /// How to reach the cluster, once it is up.
+    #[serde(default)]
     pub nodes: Vec<Address>,
     #[serde(default)]
     pub secret_file: PathBuf,

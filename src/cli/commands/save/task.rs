@@ -59,7 +59,11 @@ pub(crate) fn run(global: &Global, directory: &Path, order: &str) -> Result<(), 
             newest.notes.needs_healing = heals && heal().is_err();
             newest
         }
-        Task::Restore => restore(&Store::early_opener(global)?()?, directory, &order)?,
+        Task::Restore => {
+            let store = Store::early_opener(global)?()?;
+            store.check_level()?;
+            restore(&store, directory, &order)?
+        }
         Task::Save(previous) | Task::Copy(previous) => {
             save(global, directory, &order, previous, keep.unwrap_or(KEEP))?
         }
@@ -159,6 +163,7 @@ fn save(
     let cluster = order.cluster;
     let open = Store::early_opener(global)?;
     let mut store = open()?;
+    store.check_level()?;
     let failed = |error| Failure::local(directory.display(), &error);
     let listing = match newest.id.name.is_empty() {
         true => Listing::default(),

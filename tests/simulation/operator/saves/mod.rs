@@ -43,7 +43,7 @@ fn a_restored_copy_does_not_count_as_saved() {
 /// The timeout of one of the command's calls ends while a retry is in flight.
 #[test]
 fn a_shutdown_that_waits_for_its_save_does_not_time_out() {
-    Operator::new(8_100_096, false).run_with(&OPERATIONS[..22]);
+    Operator::new(8_100_096, false).run_with(&OPERATIONS[..21]);
 }
 
 #[test]

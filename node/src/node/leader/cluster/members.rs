@@ -24,7 +24,6 @@ use dfs_proto::wire::message::{
 };
 
 use super::departures::Departures;
-use super::setup::share_of;
 use super::voters::{MemberStatus, TargetSize, plan_configuration};
 use crate::namespace::Command;
 use crate::node::data::repair::free_bytes;
@@ -583,6 +582,12 @@ impl Members {
             Err(status) => tracing::debug!(%status, "could not change the voters or learners"),
         }
     }
+}
+
+/// A member's *share*: the memory that it budgets for the namespace. That is half of its memory,
+/// because it can discard the namespace to make room for a Raft snapshot.
+pub(super) fn share_of(member: &Member) -> u64 {
+    member.namespace_share().max(member.memory / 2)
 }
 
 #[cfg(test)]

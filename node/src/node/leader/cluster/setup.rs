@@ -4,6 +4,7 @@
 use dfs_proto::cluster::map::{ClusterMap, Member, NAMESPACE_BYTES_MIN};
 
 use super::level;
+use super::members::share_of;
 use crate::namespace::{Command, SpaceLimits};
 use crate::node::config::{InjectedBug, Start};
 use crate::node::io::Io;
@@ -42,13 +43,7 @@ pub(crate) fn set_up_cluster(io: &Io, metadata: &mut MetadataStore, formation: &
     }
 }
 
-/// A member's *share*: the memory that it budgets for the namespace. That is half of its memory,
-/// because it can discard the namespace to make room for a Raft snapshot.
-pub(super) fn share_of(member: &Member) -> u64 {
-    member.namespace_share().max(member.memory / 2)
-}
-
-/// Inline data may take an eighth of a node . Beyond that, clients write chunks.
+/// Inline data may take an eighth of a node. Beyond that, clients write chunks.
 fn choose_limits(map: &ClusterMap) -> SpaceLimits {
     SpaceLimits {
         namespace_bytes_max: limit_from(map, share_of),

@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 
 use dfs_proto::limits;
-use dfs_proto::posix::xattr::DEFAULT_ACL;
 use dfs_proto::types::{Delegation, FileKind, InodeId, Name, ROOT, SessionId};
 use dfs_proto::wire::footprint::AffectedEntry;
 use dfs_proto::wire::message::Recall;
@@ -33,8 +32,6 @@ pub(crate) struct LockSet {
     pub names: Vec<EntryKey>,
     /// Inodes on which the operation requests a write delegation.
     pub acquires: Vec<InodeId>,
-    /// The directory whose default ACL the operation changes.
-    pub sets_default_acl: Option<InodeId>,
     /// The file on which the operation requests a store claim.
     pub claims: Option<InodeId>,
 }
@@ -131,8 +128,7 @@ pub(crate) fn compute(namespace: &Namespace, op: &Op) -> LockSet {
         Op::SetAttributes { ino, set, .. } if set.size.is_none() => {
             lock_set.change(*ino, contents(*ino))
         }
-        Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name, .. } => {
-            lock_set.sets_default_acl = (name.as_bytes() == DEFAULT_ACL).then_some(*ino);
+        Op::SetXattr { ino, .. } | Op::RemoveXattr { ino, .. } => {
             lock_set.change(*ino, contents(*ino))
         }
         Op::SetAttributes { ino, .. }
