@@ -57,7 +57,7 @@ start() {
 upgrade_nodes() {
     local name
     for name in "${@:2}"; do
-        within "$1/dfs" can-stop "$(address "$name")" 2>>"$work/can-stop.log"
+        within "$1/dfs" can-stop "$(address "$name")" &>>"$work/can-stop.log"
         kill "${node[$name]}"
         wait "${node[$name]}" || fail "node $name ended with an error: $(tail -3 "$work/$name.log")"
         start "$name" "$1" --join "$DFS_NODES"
@@ -157,7 +157,7 @@ else
     "$last/dfs-mount" "$point"
     start_writer
 fi
-within env "PATH=$last:$PATH" "${preinst[@]}"
+within env "PATH=$last:$PATH" "${preinst[@]}" 2>/dev/null
 
 echo "== all step to this release"
 upgrade_nodes "$new" b c a

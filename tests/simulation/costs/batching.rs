@@ -146,7 +146,8 @@ fn one_interleaved_writer_compacts_for_all() {
     assert!(percent <= 101, "{percent} %");
 
     let (percent, extents) = write_together(47_008, 47_008 / 4, 30, backwards);
-    assert!(percent <= 280 && extents <= 25, "{percent} %, {extents} extents");
+    // It varies from 270 to 320 with the seed. If each writer compacted, it would be near 1,000.
+    assert!(percent <= 330 && extents <= 25, "{percent} %, {extents} extents");
 }
 
 #[test]

@@ -288,8 +288,13 @@ fn shared_data_regains_its_saving_when_the_preallocated_file_goes() {
         assert_eq!(cluster.saving(), 0);
         let set = SetAttributes { size: Some(0), ..Default::default() };
         cluster.call(writer, Call::Op(Op::SetAttributes { ino: copy, set, required_owner: None }));
-        cluster.run.run_for(5 * SECOND);
-        assert_eq!(cluster.saving(), saving);
+        // A data node repeats an announcement only after its next audit.
+        let seconds = if nodes > dfs_proto::limits::METADATA_NODES_MAX { 900 } else { 5 };
+        let is_regained = (0..seconds).any(|_| {
+            cluster.run.run_for(SECOND);
+            cluster.saving() == saving
+        });
+        assert!(is_regained, "{} of {saving} bytes on {nodes} nodes", cluster.saving());
     }
 }
 

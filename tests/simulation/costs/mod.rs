@@ -86,7 +86,6 @@ fn create_op(parent: InodeId, text: &str, kind: NewKind, write: bool) -> Op {
 
 impl Cluster {
     fn new(seed: u64, nodes: usize) -> Cluster {
-        let seed = seed + std::env::var("TMP_SEED").map_or(0, |it| it.parse().unwrap());
         Cluster::in_zones(seed, vec![""; nodes])
     }
 

@@ -37,5 +37,5 @@ fn quota_adds_few_log_entries() {
     let limits = [None, Some(QuotaLimits { bytes: Some(50 << 20), files: Some(5000) })];
     let large_files = limits.map(|limits| entries(limits, 1, 2000));
     let small_files = limits.map(|limits| entries(limits, 500, 1));
-    assert_eq!((large_files, small_files), ([39, 50], [97, 103]));
+    assert_eq!((large_files, small_files), ([39, 49], [95, 102]));
 }

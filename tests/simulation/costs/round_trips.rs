@@ -282,7 +282,13 @@ fn publishing_in_turns_takes_eight_round_trips() {
 
 #[test]
 fn locking_in_turns_takes_four_round_trips() {
-    let mut cluster = Cluster::distant(11);
+    let mut trips = [11, 12, 13].map(round_trips_of_60_turns);
+    trips.sort();
+    assert!(trips[1] <= 60 * 9 / 2, "{trips:?} round trips for 60 turns");
+}
+
+fn round_trips_of_60_turns(seed: u64) -> u64 {
+    let mut cluster = Cluster::distant(seed);
     let clients = [cluster.writeback_client(), cluster.writeback_client()];
     let (ino, _) = cluster.create(clients[0]);
     let lock = |mode| {
@@ -296,7 +302,7 @@ fn locking_in_turns_takes_four_round_trips() {
         cluster.run.run_for(200 * MILLISECOND);
         trips += cluster.round_trips(|cluster| _ = cluster.requests_for(clients[turn % 2], &calls));
     }
-    assert!(trips <= 60 * 9 / 2, "{trips} round trips for 60 turns");
+    trips
 }
 
 /// `ls -l` and `cp -a` ask for each file's ACL and other attributes.

@@ -188,8 +188,8 @@ impl Joining {
     pub(crate) fn why_outdated(&self, io: &Io) -> Option<String> {
         if io.map.level < Level::OLDEST {
             return Some(format!(
-                "the new cluster is still at protocol level {}, and this release needs {}; start all \
-             nodes in --peers, or upgrade the first of them, which has founded it",
+                "the new cluster is still at protocol level {}, and this release needs {}; start \
+                 all nodes in --peers, or upgrade the first of them, which has founded it",
                 io.map.level.number(),
                 Level::OLDEST.number()
             ));
