@@ -4,7 +4,7 @@
 
 csi=(--manifest-path mount/csi/Cargo.toml)
 
-# These take a third of the tests' CPU time, and cover code that rarely changes or is also covered by
+# These take a third of the tests' CPU time, and cover code that rarely changes or that also has
 # smaller tests. The deep run has them: the simulations in `sweep`, and the others in `slow`.
 slow='(
     binary(simulation) and test(/^injected_bugs::|::no_rates_|^scenarios::budgets::/)
