@@ -2,7 +2,7 @@
 //!
 //! [`node`] is the sans-I/O state machine, and [`event_loop`] is its driver. The state machine
 //! combines [`raft`] (consensus), [`namespace`] (replicated metadata), [`chunk`] (file data) and
-//! [`repair`] (re-replication).
+//! `repair` (re-replication).
 #![deny(unsafe_code)]
 #![warn(unreachable_pub)]
 

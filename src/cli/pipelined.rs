@@ -4,8 +4,7 @@
 use std::collections::VecDeque;
 
 use dfs_client::blocking::Pending;
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::{Call, Client, Reply};
+use dfs_client::{Call, Client, DataCall, Reply};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 

@@ -5,7 +5,7 @@
 #![warn(unreachable_pub)]
 
 pub mod blocking;
-pub mod calls;
+mod calls;
 mod chunks;
 mod cluster;
 mod config;
@@ -19,7 +19,7 @@ mod io;
 mod jobs;
 mod locks;
 mod lru;
-pub mod metadata;
+mod metadata;
 pub mod mount_core;
 mod patience;
 mod requests;
@@ -34,11 +34,14 @@ pub use self::blocking::file::{File, OpenOptions};
 pub use self::blocking::file_system::FileSystem;
 pub use self::blocking::writer::Writer;
 pub use self::blocking::{Client, Options, ReadDir, Walk, WalkEntry};
+pub use self::calls::whole_chunks::DataCall;
+pub use self::calls::write::stream_queue::WriteStream;
 pub use self::config::{Config, InjectedBug, Timing};
 pub use self::core::Core;
 pub use self::interface::Located;
 pub use self::interface::{Call, Counters, Event, Invalidation, Output, Reply};
 pub use self::jobs::{Job, JobResult};
+pub use self::metadata::revocations::SurvivingData;
 
 #[cfg(test)]
 mod tests;

@@ -35,7 +35,7 @@ pub(crate) enum Predecessor {
 }
 
 impl Fs {
-    /// Declares that the driver uses [`Fs::poll_ledger_write`].
+    /// Declares that the driver uses `Fs::poll_ledger_write`.
     pub fn start_ledger(&mut self) {
         self.recorder.insert(Box::default()).on_new_session(self.config.token);
     }

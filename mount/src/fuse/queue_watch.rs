@@ -163,7 +163,7 @@ mod tests {
             let held = lock.lock().unwrap();
             let is_idle = std::thread::scope(|scope| {
                 scope.spawn(|| {
-                    let _handling = Some(watch.enter()).filter(|_| is_in_adapter);
+                    let _handling = is_in_adapter.then_some(watch.enter());
                     watch.on_received();
                     drop(lock.lock());
                 });

@@ -322,7 +322,7 @@ impl Namespace {
             Op::RemoveTree(removed) => self
                 .remove_tree(removed, now)
                 .inspect(|_| self.revoke_directory_delegations(&[removed.parent])),
-            Op::Measure(ino) => self.measure(*ino).map(|totals| OpReply::Totals(totals)),
+            Op::Measure(ino) => self.measure(*ino).map(OpReply::Totals),
             Op::OpenSnapshots(ino) => self
                 .open_snap_dir(*ino, now)
                 .inspect(|_| self.revoke_directory_delegations(&[*ino])),

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dfs_client::calls::whole_chunks::DataCall;
+use dfs_client::DataCall;
 use dfs_proto::limits;
 use dfs_proto::wire::sessions::SessionReport;
 use dfs_runtime::clock;

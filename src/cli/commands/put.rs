@@ -6,11 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use dfs_client::Call;
 use dfs_client::blocking::NEW_FILE_MODE;
 use dfs_client::blocking::links::LastLink;
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::calls::write::stream_queue::WriteStream;
+use dfs_client::{Call, DataCall, WriteStream};
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};

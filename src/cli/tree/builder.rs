@@ -7,9 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::calls::write::stream_queue::WriteStream;
-use dfs_client::{Call, Client, Reply};
+use dfs_client::{Call, Client, DataCall, Reply, WriteStream};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, WriteAt};

@@ -500,6 +500,11 @@ impl Client {
     }
 }
 
+/// Makes this process's clients act for root, whichever user it runs as.
+pub fn act_as_root() {
+    ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);
+}
+
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)] // Measures real time.
 mod tests {
@@ -515,9 +520,4 @@ mod tests {
         assert!(error.to_string().contains("nonexistent"), "{error}");
         assert!(started.elapsed() < Duration::from_secs(3));
     }
-}
-
-/// Makes this process's clients act for root, whichever user it runs as.
-pub fn act_as_root() {
-    ACTS_AS_ROOT.store(true, std::sync::atomic::Ordering::Relaxed);
 }

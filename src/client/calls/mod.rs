@@ -32,8 +32,8 @@ mod steps;
 pub(crate) mod suspension;
 mod table;
 mod waiting;
-pub mod whole_chunks;
-pub mod write;
+pub(crate) mod whole_chunks;
+pub(crate) mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
 

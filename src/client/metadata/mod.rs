@@ -21,7 +21,7 @@ pub(crate) mod open_inodes;
 pub(crate) mod predictor;
 pub(crate) mod read_times;
 pub(crate) mod reclaim;
-pub mod revocations;
+pub(crate) mod revocations;
 pub(crate) mod scans;
 mod search;
 pub(crate) mod shuffle;

@@ -400,7 +400,7 @@ fn response(response: &Response) -> Result<(), Status> {
             Ok(())
         }
         Response::Pong { stored, memory, resident, free_bytes, wall, .. } => {
-            timestamp(&wall)?;
+            timestamp(wall)?;
             let sizes = [stored, memory, resident, free_bytes];
             require(sizes.iter().all(|&&bytes| bytes <= limits::NODE_MEMORY_MAX))
         }

@@ -173,7 +173,7 @@ fn batches_give_each_item_its_own_result() -> io::Result<()> {
 
 #[test]
 fn a_file_that_is_not_open_is_not_read_after_its_unlink() -> io::Result<()> {
-    use dfs_client::calls::whole_chunks::DataCall;
+    use dfs_client::DataCall;
     let cluster = Cluster::start(1);
     let fs = file_system(&cluster);
     fs.write("/file", "old")?;

@@ -3,8 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::{Call, Reply};
+use dfs_client::{Call, DataCall, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};

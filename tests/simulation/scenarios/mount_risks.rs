@@ -4,9 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::calls::whole_chunks::DataCall;
 use dfs_client::environment::Environment;
-use dfs_client::{Call, Reply};
+use dfs_client::{Call, DataCall, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, ROOT};

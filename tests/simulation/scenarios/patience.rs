@@ -5,8 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::{Call, Reply};
+use dfs_client::{Call, DataCall, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;

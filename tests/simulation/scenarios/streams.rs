@@ -3,9 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::calls::write::stream_queue::WriteStream;
-use dfs_client::{Call, Reply};
+use dfs_client::{Call, DataCall, Reply, WriteStream};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, InodeId};

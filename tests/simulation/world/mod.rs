@@ -612,12 +612,7 @@ impl World {
         self.run_process(client, |process, now| process.submit(now, token, call));
     }
 
-    pub fn submit_data(
-        &mut self,
-        client: Pid,
-        token: u64,
-        call: dfs_client::calls::whole_chunks::DataCall,
-    ) {
+    pub fn submit_data(&mut self, client: Pid, token: u64, call: dfs_client::DataCall) {
         self.run_process(client, |process, now| {
             let Program::Client(core) = &mut process.program else { panic!("not a plain client") };
             core.submit_data(process.clock.local(now), token, call);

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use dfs_client::metadata::revocations::SurvivingData;
+use dfs_client::SurvivingData;
 use dfs_proto::id_map::IdMap;
 use dfs_proto::limits;
 use dfs_proto::time::Time;

@@ -55,8 +55,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use dfs_client::Invalidation;
-use dfs_client::metadata::revocations::SurvivingData;
+use dfs_client::{Invalidation, SurvivingData};
 use dfs_proto::countdown::Countdown;
 use dfs_proto::limits;
 use dfs_proto::posix::pages::PAGE_BYTES;

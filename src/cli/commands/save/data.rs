@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_client::Client;
-use dfs_client::calls::whole_chunks::DataCall;
+use dfs_client::{Client, DataCall};
 use dfs_proto::limits;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};

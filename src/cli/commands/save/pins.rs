@@ -8,8 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::{Call, Client, Reply};
+use dfs_client::{Call, Client, DataCall, Reply};
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;

@@ -13,8 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use dfs_client::calls::whole_chunks::DataCall;
-use dfs_client::{Call, Client, ReadDir, Reply};
+use dfs_client::{Call, Client, DataCall, ReadDir, Reply};
 use dfs_proto::limits::READDIR_ENTRIES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, ROOT};

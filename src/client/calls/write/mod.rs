@@ -10,4 +10,4 @@ pub(super) mod held_queue;
 pub(super) mod machine;
 pub(super) mod page_merges;
 pub(super) mod patches;
-pub mod stream_queue;
+pub(crate) mod stream_queue;
