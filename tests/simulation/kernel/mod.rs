@@ -160,8 +160,10 @@ pub struct Mount {
     missed: Vec<Event>,
     random: Random,
     workers: Workers,
-    /// Number of read replies that workers have yet to send.
+    /// Number of replies to cached reads that workers have yet to send.
     unsent_replies: usize,
+    /// The unanswered reads that bypass the page cache, and so hold no page locks.
+    uncached_reads: BTreeSet<u64>,
     /// Number of page invalidations issued while there were such replies. If the read was of the
     /// same file, the invalidation blocks in the kernel.
     pub early_invalidations: usize,
@@ -191,6 +193,7 @@ impl Mount {
             outputs: VecDeque::new(),
             workers: Workers::new(None, 0),
             unsent_replies: 0,
+            uncached_reads: BTreeSet::new(),
             early_invalidations: 0,
             kill_after: None,
             kills: BTreeMap::new(),
@@ -467,6 +470,9 @@ impl Mount {
             let Queued { context, request, .. } = queued;
             moved = true;
             self.kernel.trace(format_args!("request {token} of T{}: {request:?}", context.pid));
+            if matches!(request, Request::Read { paged: false, .. }) {
+                self.uncached_reads.insert(token);
+            }
             if let Some(delay) = self.kill_after.filter(|_| context.pid != 0) {
                 self.kills.insert(token, now + delay);
             }
@@ -489,7 +495,7 @@ impl Mount {
             self.kernel.trace(format_args!("{output:?}"));
             match output {
                 FsOutput::Reply { token, reply, policy } if self.fs.is_async_reply(token) => {
-                    self.unsent_replies += 1;
+                    self.unsent_replies += usize::from(!self.uncached_reads.contains(&token));
                     self.workers.start(now, Work::Reply(token, reply, policy));
                     if self.workers.has_bug(WorkerBug::ReplyReportedEarly) {
                         self.fs.on_reply_sent(now, token);
@@ -589,7 +595,7 @@ impl Mount {
                 self.fs.on_request(now, token, context, request)
             }
             Work::Reply(token, reply, policy) => {
-                self.unsent_replies -= 1;
+                self.unsent_replies -= usize::from(!self.uncached_reads.contains(&token));
                 self.send_reply(token, reply, policy);
                 self.workers.start(now, Work::ReplySent(token));
             }
@@ -600,6 +606,7 @@ impl Mount {
 
     fn send_reply(&mut self, token: u64, reply: FuseReply, policy: CachePolicy) {
         self.kills.remove(&token);
+        self.uncached_reads.remove(&token);
         for ino in self.fs.take_outdated(token) {
             self.kernel.state(|state| state.invalidate_attributes(ino));
             self.kernel.state(|state| state.acls.remove(&ino));

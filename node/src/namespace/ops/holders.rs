@@ -288,6 +288,13 @@ impl Namespace {
     pub(super) fn is_replica_wanted(&mut self, node: NodeId, hash: &ChunkHash) -> bool {
         let map = &self.header.map;
         let Some(chunk) = self.store.chunk(hash) else { return false };
+        // A node that is shedding chunks must not keep them just because it is their placement
+        // target.
+        if self.pressure_on(node) != MemoryPressure::None {
+            let is_weak = count_replicas(map, &chunk.holders) < chunk.replicas.needed(map);
+            return is_weak || placed(*hash, chunk).gains_zone_on(map, node);
+        }
+
         let local = self.local_holder(hash);
         // A node that was declared dead may ask before it has rejoined, and its replicas may be
         // needed afterwards.

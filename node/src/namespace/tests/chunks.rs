@@ -152,6 +152,26 @@ fn commit_ignores_acknowledgment_from_draining_node() {
 }
 
 #[test]
+fn shedding_node_does_not_keep_a_replica_for_its_placement() {
+    use dfs_proto::wire::membership::MemoryPressure;
+
+    let mut world = World::new();
+    world.join(3);
+    let ino = world.file("a");
+    let owners =
+        |fill| placement::owners(world.namespace.map(), placement::group_of(&upload(fill, 1).0));
+    let fill = (1..=255).find(|&fill| owners(fill).contains(&NodeId(3))).unwrap();
+    world.write_chunk(ino, 0, claim(fill, 1, &[1, 2])).unwrap();
+    world.progress(1, 3);
+    assert_eq!(world.namespace.verdicts(NodeId(3), &[upload(fill, 1)]), [Verdict::Pending]);
+
+    let pressure = MemoryPressure::Shedding;
+    world.apply(Command::SetPressure { node: NodeId(3), pressure }).unwrap();
+
+    assert_eq!(world.namespace.verdicts(NodeId(3), &[upload(fill, 1)]), [Verdict::Garbage]);
+}
+
+#[test]
 fn audit_verdicts_keep_needed_replicas() {
     let mut world = World::new();
     world.join(3);
