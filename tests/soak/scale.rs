@@ -75,7 +75,7 @@ fn p6_large_cluster_survives_node_leader_and_rack_failures() {
 
 fn inject_failures(cluster: &mut LargeCluster, root: &Path, nodes: usize) {
     let follower = cluster.find(|member| {
-        member.is_data_node.0 || nodes <= limits::METADATA_NODES_MAX && !member.leader
+        member.is_data_node || nodes <= limits::METADATA_NODES_MAX && !member.leader
     });
     cluster.under_load(root, "a node is killed", |cluster| cluster.kill(&[follower]));
     cluster.under_load(root, "the node restarts", |cluster| cluster.start_nodes(&[follower]));
@@ -272,8 +272,7 @@ impl LargeCluster {
     /// rebalancing.
     fn wait_until_stable(&self) -> Instant {
         self.wait_for(STABLE_AFTER, |report| {
-            let metadata_nodes =
-                live_members(report).filter(|member| !member.is_data_node.0).count();
+            let metadata_nodes = live_members(report).filter(|member| !member.is_data_node).count();
             self.is_healthy(report)
                 && metadata_nodes == limits::METADATA_NODES_MAX.min(live_members(report).count())
                 && report.repair.misplaced_chunks == 0
