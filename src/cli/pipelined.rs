@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use dfs_client::blocking::Pending;
-use dfs_client::{Call, Client, DataCall, Reply};
+use dfs_client::{Call, Client, Reply};
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 
@@ -27,31 +27,31 @@ pub(crate) enum CtrlC {
 
 /// Yields the replies in call order. Dropping it waits for the calls in flight, so that none takes
 /// effect later.
-pub(crate) struct Pipelined<'a, T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> {
+pub(crate) struct Pipelined<'a, T, I: Iterator<Item = (T, usize, Call)>> {
     client: &'a Client,
     ctrl_c: CtrlC,
     calls: I,
     /// The next call, if it did not fit within the byte limit.
-    held: Option<(T, usize, DataCall)>,
+    held: Option<(T, usize, Call)>,
     in_flight: VecDeque<(T, usize, Result<Pending, Status>)>,
     bytes: usize,
 }
 
 /// Pipelines `calls`. Each item consists of a tag that is returned with the reply, the number of
 /// bytes that the call sends or fetches, and the call.
-pub(crate) fn pipelined<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>>(
+pub(crate) fn pipelined<T, I: Iterator<Item = (T, usize, Call)>>(
     client: &Client,
     ctrl_c: CtrlC,
     calls: I,
-) -> Pipelined<'_, T, C, I> {
+) -> Pipelined<'_, T, I> {
     Pipelined { client, ctrl_c, calls, held: None, in_flight: VecDeque::new(), bytes: 0 }
 }
 
 /// Reads ahead in `writes`, and yields those of whole slots in bursts. Only concurrent writes share
 /// a commit, so a source that is slower than the network would otherwise need one for each.
-pub(crate) fn in_bursts<T, C>(
-    writes: impl Iterator<Item = (T, usize, C)>,
-) -> impl Iterator<Item = (T, usize, C)> {
+pub(crate) fn in_bursts<T>(
+    writes: impl Iterator<Item = (T, usize, Call)>,
+) -> impl Iterator<Item = (T, usize, Call)> {
     let mut writes = writes.fuse();
     let next_burst = move || {
         let mut burst = Vec::new();
@@ -67,25 +67,22 @@ pub(crate) fn in_bursts<T, C>(
     std::iter::from_fn(next_burst).flatten()
 }
 
-impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Pipelined<'_, T, C, I> {
-    fn submit(&self, call: DataCall) -> Result<Pending, Status> {
+impl<T, I: Iterator<Item = (T, usize, Call)>> Pipelined<'_, T, I> {
+    fn submit(&self, call: Call) -> Result<Pending, Status> {
         if self.ctrl_c == CtrlC::Cancels {
             interrupt::check()?;
         }
-        self.client.submit_data(call)
+        self.client.submit(call)
     }
 
     fn fill(&mut self) {
         while self.in_flight.len() < CALLS_MAX {
-            let next = || self.calls.next().map(|(item, bytes, call)| (item, bytes, call.into()));
-            let Some((item, bytes, call)) = self.held.take().or_else(next) else {
+            let Some((item, bytes, call)) = self.held.take().or_else(|| self.calls.next()) else {
                 return;
             };
             let is_write = matches!(
                 call,
-                DataCall::Plain(Call::Write { .. })
-                    | DataCall::WriteExtents { .. }
-                    | DataCall::WritePiece(_)
+                Call::Write { .. } | Call::WriteExtents { .. } | Call::WritePiece(_)
             );
             let bytes_max = if is_write { 2 * BURST_BYTES } else { BYTES_MAX };
             if !self.in_flight.is_empty() && self.bytes + bytes > bytes_max {
@@ -99,7 +96,7 @@ impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Pipelined<'_, T, C
     }
 }
 
-impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Iterator for Pipelined<'_, T, C, I> {
+impl<T, I: Iterator<Item = (T, usize, Call)>> Iterator for Pipelined<'_, T, I> {
     type Item = (T, Result<Reply, Status>);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -110,7 +107,7 @@ impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Iterator for Pipel
     }
 }
 
-impl<T, C: Into<DataCall>, I: Iterator<Item = (T, usize, C)>> Drop for Pipelined<'_, T, C, I> {
+impl<T, I: Iterator<Item = (T, usize, Call)>> Drop for Pipelined<'_, T, I> {
     fn drop(&mut self) {
         for (_, _, pending) in self.in_flight.drain(..) {
             let _ = pending.and_then(Pending::wait);

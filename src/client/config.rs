@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::link::SessionToken;
 use dfs_proto::random::Random;
@@ -35,44 +36,6 @@ pub struct Config {
     pub writeback: bool,
     pub timing: Timing,
     pub injected_bug: Option<InjectedBug>,
-}
-
-/// A bug injected to prove that the simulator detects it. Never set outside tests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InjectedBug {
-    /// A recall is acknowledged before the kernel cache has been invalidated.
-    RecallObeyedEarly,
-    /// A write delegation is returned before its dirty data is committed.
-    FlushForgotten,
-    /// A writeback commit counts as done when it is sent, so the file's next commit may overtake
-    /// it.
-    CommitsOvertake,
-    /// Requests reach the leader ahead of journal entries that they depend on.
-    JournalOvertaken,
-    /// A directory delegation is used without a complete listing of the directory.
-    NamesAssumed,
-    /// Speculatively requested delegations are used even if the leader refused them.
-    RefusalsIgnored,
-    /// Removing a file's last link discards its dirty data, even though other sessions may have it
-    /// open.
-    OthersForgotten,
-    /// A rename or link is committed before the file's data.
-    NamesWithoutBytes,
-    /// In the mount: the kernel is allowed to cache attributes even though an invalidation has
-    /// overtaken the reply that carries them.
-    AttributesOvertake,
-    /// In the mount: a lock is released before the kernel has written back dirty mapped pages.
-    StoresLeftBehind,
-    /// The session's own change to a file leaves the file's row in a cached page valid.
-    OwnRowKept,
-    /// The session changes a covered file's links without revoking its copy of the file.
-    CoverOutlivesLink,
-    /// The open of a file that is covered by its directory's delegation is never reported.
-    CoveredOpenUnreported,
-    /// A lock delegation is returned without publishing the shared locks granted under it.
-    SharedLocksUnpublished,
-    /// A cached ACL stays valid when the inode's attributes are replaced.
-    OldAclKept,
 }
 
 /// Intervals, in a separate struct so that a simulation can vary them.

@@ -35,7 +35,6 @@ use dfs_proto::link::LinkEvent;
 use dfs_proto::peers::PeersOutput;
 use dfs_proto::posix::locks::LockKind;
 use dfs_proto::posix::pages::blocks_of;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, ClusterId, Delegation, InodeId, Name};
@@ -48,7 +47,6 @@ use dfs_proto::wire::patience::WAIT_NOTICE;
 use crate::calls::Calls;
 use crate::calls::read::prefetch::{on_layouts_prefetched, on_listing, on_shuffled_prefetched};
 use crate::calls::suspension::Salvage;
-use crate::calls::whole_chunks::DataCall;
 use crate::chunks::{Chunks, FetchReply};
 use crate::cluster::Cluster;
 use crate::config::{Config, TABLE_SHARE};
@@ -71,7 +69,7 @@ pub struct Core {
     pub(super) cluster: Cluster,
     pub(super) calls: Calls,
     salvage: Option<Salvage>,
-    /// See `MountCore::acquisitions`.
+    /// See [`Self::acquisitions`].
     pub(super) acquisitions: u64,
 }
 
@@ -98,24 +96,6 @@ impl Core {
         core.cluster.requests.probe(&mut core.cluster.io);
         core.pump();
         core
-    }
-
-    /// Starts a call. Exactly one `Output::Done` with the caller's `token` follows. A malformed
-    /// call fails with `InvalidArgument`.
-    pub fn submit(&mut self, now: Time, token: u64, call: Call) {
-        self.set_time(now);
-        self.start(Token(token), call);
-        self.pump();
-    }
-
-    /// Like [`Self::submit`].
-    pub fn submit_data(&mut self, now: Time, token: u64, call: DataCall) {
-        if let DataCall::Plain(call) = call {
-            return self.submit(now, token, call);
-        }
-        self.set_time(now);
-        self.calls.submit_data(&mut self.cluster, Token(token), call);
-        self.pump();
     }
 
     /// Starts a call, and leaves its follow-up work to the next [`Self::pump`].
@@ -176,12 +156,12 @@ impl Core {
         }
 
         if self.cluster.io.check_waits() {
-            self.time_out(self.calls.select(|_| true));
+            self.time_out_calls(self.calls.select(|_| true));
         }
     }
 
     /// Fails these application calls as if their deadlines had passed.
-    pub(super) fn time_out(&mut self, calls: BTreeSet<CallId>) {
+    pub(super) fn time_out_calls(&mut self, calls: BTreeSet<CallId>) {
         for id in self.cluster.requests.serving_only(&calls) {
             if let Some(completed) = self.cluster.requests.time_out(&mut self.cluster.io, id) {
                 self.on_completed(completed, false);
@@ -802,9 +782,6 @@ impl Core {
         {
             self.cluster.io.timeouts = timeouts;
         }
-        let (cache, bug) = (&mut self.cluster.cache, environment.injected_bug);
-        cache.ignores_own_chmod = bug == Some(SharingBug::OwnChmodIgnored);
-        cache.delegations.kept_names.ignores_recalls = bug == Some(SharingBug::SearchedNameKept);
         self.cluster.io.environment = environment;
     }
 

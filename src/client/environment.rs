@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
 use dfs_proto::machine::MachineKey;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::mount_risks::RiskReport;
 use dfs_proto::wire::sessions::ClientDescription;
@@ -48,8 +47,6 @@ pub struct Environment {
     /// Replaces those that follow from `Config::op_timeout`.
     pub timeouts: Option<Timeouts>,
     pub kind: SessionKind,
-    /// Never set outside tests.
-    pub injected_bug: Option<SharingBug>,
 }
 
 /// Decides when the leader admits a session, and when it evicts it.

@@ -10,10 +10,12 @@ use dfs_proto::types::{
 use dfs_proto::wire::fsck::{Check, Checked};
 use dfs_proto::wire::message::{ClusterActivity, DebugAction, StatusReport};
 use dfs_proto::wire::namespace::{
-    AllocateMode, ChunkLocation, Extent, Op, OpReply, Query, QueryReply, SeekTarget, SetLock,
-    WriteAt,
+    AllocateMode, ChunkLocation, Extent, Op, OpReply, Patch, Query, QueryReply, SeekTarget,
+    SetLock, WriteAt,
 };
 use dfs_proto::wire::sessions::SessionReport;
+
+use crate::calls::write::stream_queue::StreamPiece;
 
 /// An application's request to the client.
 #[derive(Clone, Debug)]
@@ -108,6 +110,19 @@ pub enum Call {
     Lock { ino: InodeId, lock: SetLock },
     /// Lists the other sessions, or only those with locks on the given inode.
     Sessions(Option<InodeId>),
+    /// See `Request::Evict`.
+    Evict(u32),
+    /// Writes a piece of a stream. The offset in the reply may be that of an earlier piece.
+    WritePiece(StreamPiece),
+    /// Reads a file that is not open. Fails with `Stale` if it is unlinked, because parts of it may
+    /// then have been freed, and would read as zeros.
+    ReadLinked { ino: InodeId, range: ByteRange },
+    /// Reads all of the chunk that holds the file's byte at `offset`. The caller must check the
+    /// hash of the result, because the file may have changed.
+    ReadChunk { ino: InodeId, offset: u64 },
+    /// Writes exactly these extents, and does not compact them. They refer either to `chunk`, which
+    /// is uploaded, or to chunks that the cluster has.
+    WriteExtents { ino: InodeId, patches: Vec<Patch>, chunk: Option<Bytes> },
 }
 
 /// The result of a successful call.

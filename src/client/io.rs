@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
 use dfs_proto::id_map::IdMap;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::link::ProcessKind;
 use dfs_proto::peers::channel::Channel;
 use dfs_proto::peers::{Peer, Peers, Ticket};
@@ -19,7 +20,7 @@ use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId};
 use dfs_proto::wire::message::Request;
 
-use crate::config::{Config, InjectedBug};
+use crate::config::Config;
 use crate::environment::Environment;
 use crate::ids::{CallId, RequestId, TransferId};
 use crate::interface::{Counters, Output};

@@ -29,7 +29,7 @@ impl Io {
         self.timeouts.outwaits_silent_clients && self.patience.notices.is_some()
     }
 
-    /// See [`crate::mount_core::MountCore::begin_exit`].
+    /// See [`crate::Core::begin_exit`].
     pub(crate) fn begin_exit(&mut self) {
         self.timeouts = self.timeouts.at_exit();
         self.patience.exit_began_at.get_or_insert(self.now);

@@ -3,14 +3,11 @@
 
 use std::fmt::Debug;
 
-use dfs_node::node::InjectedBug;
-use dfs_proto::sharing_bug::SharingBug;
-
 use crate::kernel::{Linux, Load};
 use crate::plan::Plan;
 use crate::run::faults::byzantine::run_byzantine_seed;
 use crate::run::panics::catch_panic;
-use crate::run::{run_client_seed, run_drains, run_seed, run_with_data_nodes};
+use crate::run::{run_drains, run_seed, run_with_data_nodes};
 use crate::scenarios::busy_directories::share_directories;
 use crate::scenarios::consistency::{
     increment_mapped_counters, replace_file_and_crash, tail_growing_file, unlink_open_logs,
@@ -28,6 +25,7 @@ use crate::scenarios::pipelined::{publish_files, remove_trees};
 use crate::scenarios::power_loss::partition_leader_and_client;
 use crate::scenarios::workers::{recall_during_reply, stream_and_crash};
 use crate::world::workers::{WorkerBug, WorkerOptions};
+use dfs_proto::injected_bug::InjectedBug;
 
 /// Asserts that the checks catch an injected bug: for some seed, `run` must fail with a message
 /// that contains one of the strings in `evidence`. The seed `known` is tried first.
@@ -47,8 +45,8 @@ fn assert_caught<S: Copy + Debug, T>(
     panic!("{bug:?} was not caught");
 }
 
-/// Like [`assert_caught`], for a node bug under the standard workload.
-fn assert_node_bug_caught(bug: InjectedBug, known: u64, evidence: &[&str]) {
+/// Like [`assert_caught`], under the standard workload.
+fn assert_workload_catches(bug: InjectedBug, known: u64, evidence: &[&str]) {
     assert_caught(|seed, bug| run_seed(seed, Some(bug)), bug, known, evidence);
 }
 
@@ -67,17 +65,17 @@ const MISSING_REPLICAS: &[&str] = &["live holders", "should hold"];
 
 #[test]
 fn injected_ack_before_commit() {
-    assert_node_bug_caught(InjectedBug::AckBeforeCommit, 1, INCONSISTENCY);
+    assert_workload_catches(InjectedBug::AckBeforeCommit, 1, INCONSISTENCY);
 }
 
 #[test]
 fn injected_one_copy() {
-    assert_node_bug_caught(InjectedBug::OneCopy, 2, MISSING_REPLICAS);
+    assert_workload_catches(InjectedBug::OneCopy, 2, MISSING_REPLICAS);
 }
 
 #[test]
 fn injected_reuse_raft_id() {
-    assert_node_bug_caught(
+    assert_workload_catches(
         InjectedBug::ReuseRaftId,
         7,
         &["should hold", "differ after", "two leaders", "is at 0"],
@@ -86,7 +84,7 @@ fn injected_reuse_raft_id() {
 
 #[test]
 fn injected_forget_request_table() {
-    assert_node_bug_caught(
+    assert_workload_catches(
         InjectedBug::ForgetRequestTable,
         0,
         &["differ after", "twice", "NotFound", "never used before"],
@@ -95,12 +93,12 @@ fn injected_forget_request_table() {
 
 #[test]
 fn injected_other_uploads_ignored() {
-    assert_node_bug_caught(InjectedBug::OtherUploadsIgnored, 8, MISSING_REPLICAS);
+    assert_workload_catches(InjectedBug::OtherUploadsIgnored, 8, MISSING_REPLICAS);
 }
 
 #[test]
 fn injected_repair_skips_placement_groups() {
-    assert_node_bug_caught(InjectedBug::RepairSkipsPlacementGroups, 7, MISSING_REPLICAS);
+    assert_workload_catches(InjectedBug::RepairSkipsPlacementGroups, 7, MISSING_REPLICAS);
 }
 
 #[test]
@@ -133,22 +131,22 @@ fn injected_store_leaves_at_once() {
 
 #[test]
 fn injected_raise_unasked() {
-    assert_node_bug_caught(InjectedBug::RaiseUnasked, 9, &["differ after", "is at", "has halted"]);
+    assert_workload_catches(InjectedBug::RaiseUnasked, 9, &["differ after", "is at", "has halted"]);
 }
 
 #[test]
 fn injected_rule_without_level() {
-    assert_node_bug_caught(InjectedBug::RuleWithoutLevel, 4, &["differ after"]);
+    assert_workload_catches(InjectedBug::RuleWithoutLevel, 4, &["differ after"]);
 }
 
 #[test]
 fn injected_limit_without_level() {
-    assert_node_bug_caught(InjectedBug::LimitWithoutLevel, 4, &["differ after"]);
+    assert_workload_catches(InjectedBug::LimitWithoutLevel, 4, &["differ after"]);
 }
 
 #[test]
 fn injected_copy_announced_early() {
-    assert_node_bug_caught(InjectedBug::CopyAnnouncedEarly, 7, MISSING_REPLICAS);
+    assert_workload_catches(InjectedBug::CopyAnnouncedEarly, 7, MISSING_REPLICAS);
 }
 
 #[test]
@@ -182,25 +180,25 @@ fn injected_granted_before_copy() {
 
 #[test]
 fn injected_recall_ignored() {
-    assert_node_bug_caught(InjectedBug::RecallIgnored, 1, INCONSISTENCY);
+    assert_workload_catches(InjectedBug::RecallIgnored, 1, INCONSISTENCY);
 }
 
 #[test]
 fn injected_recall_obeyed_early() {
     let run = |seed, bug| catch_panic(|| watch_changing_entry(Plan::basic(seed), Some(bug)));
     let evidence = ["stale dentry"];
-    assert_caught(run, dfs_client::InjectedBug::RecallObeyedEarly, 0, &evidence);
+    assert_caught(run, InjectedBug::RecallObeyedEarly, 0, &evidence);
 }
 
 #[test]
 fn injected_names_assumed() {
-    assert_caught(run_client_seed, dfs_client::InjectedBug::NamesAssumed, 5, INCONSISTENCY);
+    assert_workload_catches(InjectedBug::NamesAssumed, 5, INCONSISTENCY);
 }
 
 #[test]
 fn injected_others_forgotten() {
     let run = |seed, bug| catch_panic(|| unlink_open_logs(Plan::basic(seed), Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::OthersForgotten, 0, &["are lost"]);
+    assert_caught(run, InjectedBug::OthersForgotten, 0, &["are lost"]);
 }
 
 #[test]
@@ -208,7 +206,7 @@ fn injected_names_without_bytes() {
     let run = |seed, bug| catch_panic(|| replace_file_and_crash(Plan::basic(seed), Some(bug)));
     assert_caught(
         run,
-        dfs_client::InjectedBug::NamesWithoutBytes,
+        InjectedBug::NamesWithoutBytes,
         0,
         &["incomplete file after rename or link"],
     );
@@ -216,30 +214,30 @@ fn injected_names_without_bytes() {
 
 #[test]
 fn injected_flush_forgotten() {
-    assert_caught(run_client_seed, dfs_client::InjectedBug::FlushForgotten, 5, INCONSISTENCY);
+    assert_workload_catches(InjectedBug::FlushForgotten, 5, INCONSISTENCY);
 }
 
 #[test]
 fn injected_journal_overtaken() {
     let evidence = ["saw a state that"];
-    assert_caught(run_client_seed, dfs_client::InjectedBug::JournalOvertaken, 23, &evidence);
+    assert_workload_catches(InjectedBug::JournalOvertaken, 23, &evidence);
 }
 
 #[test]
 fn injected_commits_overtake() {
-    assert_caught(run_client_seed, dfs_client::InjectedBug::CommitsOvertake, 17, INCONSISTENCY);
+    assert_workload_catches(InjectedBug::CommitsOvertake, 17, INCONSISTENCY);
 }
 
 /// Uses a scenario, because in the standard workload one mount rarely watches another's writes.
 #[test]
 fn injected_attributes_overtake() {
-    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), Some(bug), None));
-    assert_caught(run, dfs_client::InjectedBug::AttributesOvertake, 0, &["had been written"]);
+    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), Some(bug)));
+    assert_caught(run, InjectedBug::AttributesOvertake, 0, &["had been written"]);
 }
 
 #[test]
 fn injected_readers_forgotten() {
-    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), None, Some(bug)));
+    let run = |seed, bug| catch_panic(|| tail_growing_file(Plan::basic(seed), Some(bug)));
     assert_caught(run, InjectedBug::ReadersForgotten, 10, &["had been written"]);
 }
 
@@ -251,44 +249,44 @@ fn injected_data_holders_forgotten() {
 
 #[test]
 fn injected_directory_holders_forgotten() {
-    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug), None));
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug)));
     assert_caught(run, InjectedBug::DirectoryHoldersForgotten, 1, &["stale lookup"]);
 }
 
 #[test]
 fn injected_stale_page_served() {
-    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug), None));
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug)));
     assert_caught(run, InjectedBug::StalePageServed, 2, &["stale lookup"]);
 }
 
 #[test]
 fn injected_own_row_kept() {
-    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::OwnRowKept, 1, &["stale lookup"]);
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug)));
+    assert_caught(run, InjectedBug::OwnRowKept, 1, &["stale lookup"]);
 }
 
 #[test]
 fn injected_cover_outlives_link() {
-    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::CoverOutlivesLink, 1, &["Err(Stale)"]);
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug)));
+    assert_caught(run, InjectedBug::CoverOutlivesLink, 1, &["Err(Stale)"]);
 }
 
 #[test]
 fn injected_covered_open_unreported() {
-    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::CoveredOpenUnreported, 1, &["Err(Stale)"]);
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug)));
+    assert_caught(run, InjectedBug::CoveredOpenUnreported, 1, &["Err(Stale)"]);
 }
 
 #[test]
 fn injected_shared_locks_unpublished() {
     let run = |seed, bug| catch_panic(|| contend_for_locks(seed, Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::SharedLocksUnpublished, 3, &["conflicting locks"]);
+    assert_caught(run, InjectedBug::SharedLocksUnpublished, 3, &["conflicting locks"]);
 }
 
 #[test]
 fn injected_old_acl_kept() {
-    let run = |seed, bug| catch_panic(|| change_covered_files(seed, None, Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::OldAclKept, 1, &["stale ACL"]);
+    let run = |seed, bug| catch_panic(|| change_covered_files(seed, Some(bug)));
+    assert_caught(run, InjectedBug::OldAclKept, 1, &["stale ACL"]);
 }
 
 #[test]
@@ -300,7 +298,7 @@ fn injected_twins_evicted_early() {
 #[test]
 fn injected_stores_left_behind() {
     let run = |seed, bug| catch_panic(|| increment_mapped_counters(Plan::basic(seed), Some(bug)));
-    assert_caught(run, dfs_client::InjectedBug::StoresLeftBehind, 0, &["lost increments"]);
+    assert_caught(run, InjectedBug::StoresLeftBehind, 0, &["lost increments"]);
 }
 
 #[test]
@@ -318,25 +316,25 @@ fn injected_hashes_swapped() {
 }
 
 /// Like [`assert_caught`], for a bug in the search delegations of busy directories.
-fn assert_search_bug_caught(bug: SharingBug, known: u64, evidence: &[&str]) {
+fn assert_search_bug_caught(bug: InjectedBug, known: u64, evidence: &[&str]) {
     let run = |seed, bug| catch_panic(|| share_directories(seed, Some(bug)));
     assert_caught(run, bug, known, evidence);
 }
 
 #[test]
 fn injected_search_outlives_chmod() {
-    assert_search_bug_caught(SharingBug::SearchOutlivesChmod, 0, &["stale permissions"]);
+    assert_search_bug_caught(InjectedBug::SearchOutlivesChmod, 0, &["stale permissions"]);
 }
 
 #[test]
 fn injected_searched_name_kept() {
-    assert_search_bug_caught(SharingBug::SearchedNameKept, 0, &["stale name"]);
+    assert_search_bug_caught(InjectedBug::SearchedNameKept, 0, &["stale name"]);
 }
 
 #[test]
 fn injected_old_times_reported() {
     assert_search_bug_caught(
-        SharingBug::OldTimesReported,
+        InjectedBug::OldTimesReported,
         0,
         &["a time is too old", "inexact attributes"],
     );
@@ -344,40 +342,40 @@ fn injected_old_times_reported() {
 
 #[test]
 fn injected_permissions_assumed() {
-    assert_search_bug_caught(SharingBug::PermissionsAssumed, 0, &["stale permissions"]);
+    assert_search_bug_caught(InjectedBug::PermissionsAssumed, 0, &["stale permissions"]);
 
     let run = |seed, bug| catch_panic(|| restrict_a_busy_file(seed, Some(bug)));
-    assert_caught(run, SharingBug::PermissionsAssumed, 0, &["stale permissions"]);
+    assert_caught(run, InjectedBug::PermissionsAssumed, 0, &["stale permissions"]);
 }
 
 #[test]
 fn injected_revoked_for_nobody() {
     let run = |seed, bug| catch_panic(|| walk_past_a_silent_holder(seed, Some(bug)));
-    assert_caught(run, SharingBug::RevokedForNobody, 0, &["no request is blocked on it"]);
+    assert_caught(run, InjectedBug::RevokedForNobody, 0, &["no request is blocked on it"]);
 }
 
 #[test]
 fn injected_own_chmod_ignored() {
-    assert_search_bug_caught(SharingBug::OwnChmodIgnored, 0, &["stale permissions"]);
+    assert_search_bug_caught(InjectedBug::OwnChmodIgnored, 0, &["stale permissions"]);
 }
 
 #[test]
 fn injected_dependency_omitted() {
     let run = |seed, bug| catch_panic(|| publish_files(seed, Some(bug)));
-    assert_caught(run, SharingBug::DependencyOmitted, 0, &["is incomplete"]);
+    assert_caught(run, InjectedBug::DependencyOmitted, 0, &["is incomplete"]);
 
     let run = |seed, bug| catch_panic(|| remove_trees(seed, Some(bug)));
-    assert_caught(run, SharingBug::DependencyOmitted, 0, &["empty directory: NotEmpty"]);
+    assert_caught(run, InjectedBug::DependencyOmitted, 0, &["empty directory: NotEmpty"]);
 }
 
 #[test]
 fn injected_removals_overlooked() {
     let run = |seed, bug| catch_panic(|| vanish_in_a_shared_tree(seed, Some(bug)));
-    assert_caught(run, SharingBug::RemovalsOverlooked, 0, &["finds a removed directory"]);
+    assert_caught(run, InjectedBug::RemovalsOverlooked, 0, &["finds a removed directory"]);
 }
 
 #[test]
 fn injected_permissions_buffered() {
     let run = |seed, bug| catch_panic(|| vanish_in_a_shared_tree(seed, Some(bug)));
-    assert_caught(run, SharingBug::PermissionsBuffered, 13, &["stale permissions"]);
+    assert_caught(run, InjectedBug::PermissionsBuffered, 13, &["stale permissions"]);
 }

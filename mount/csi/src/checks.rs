@@ -31,11 +31,12 @@ pub fn upgrade(new: &Upgrade, driver_name: &str, timeout: Duration) -> Result<()
         ));
     }
     let nodes = &new.cluster.nodes;
-    let client = connect(&new.cluster, timeout)?;
-    if let Err(error @ Error { status: Status::WrongVersion, .. }) = &client {
+    let client = connect(&new.cluster, timeout);
+    if let Ok(Err(error @ Error { status: Status::WrongVersion, .. })) = &client {
         return Err(format!("nodes with this image could not join: {error}"));
     }
-    let report = client.map_err(|error| error.to_string()).and_then(|client| {
+    let report = client.and_then(|client| {
+        let client = client.map_err(|error| error.to_string())?;
         let report = client.status().map_err(|error| error.to_string())?;
         report.from_leader.then_some(report).ok_or("the cluster has no leader".into())
     });
@@ -54,9 +55,9 @@ pub fn upgrade(new: &Upgrade, driver_name: &str, timeout: Duration) -> Result<()
 
 /// Fails with the reason unless the cluster is empty.
 pub fn uninstall(cluster: &Cluster, timeout: Duration) -> Result<(), String> {
-    let paths = connect(cluster, timeout)?
-        .and_then(|client| contents(&client))
-        .map_err(|error| unverifiable("the cluster is empty", &error.to_string()))?;
+    let paths = connect(cluster, timeout)
+        .and_then(|client| client.and_then(|it| contents(&it)).map_err(|error| error.to_string()))
+        .map_err(|cause| unverifiable("the cluster is empty", &cause))?;
     if paths.is_empty() {
         return Ok(());
     }

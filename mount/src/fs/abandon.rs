@@ -12,7 +12,7 @@ use super::requests::{CachePolicy, Reply, Request};
 use super::{Fs, FsOutput};
 
 impl Fs {
-    /// See [`dfs_client::mount_core::MountCore::begin_exit`].
+    /// See [`dfs_client::Core::begin_exit`].
     pub(crate) fn begin_exit(&mut self, now: Time) {
         self.core.begin_exit(now);
     }

@@ -1,7 +1,7 @@
 //! Connects [`Mappings`] to the client and the kernel's cache: gathers the facts for an event, and
 //! carries out the actions that it asks for.
 
-use dfs_client::mount_core::MountCore;
+use dfs_client::Core;
 use dfs_client::{Call, Invalidation};
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -137,7 +137,7 @@ impl Fs {
     }
 }
 
-fn file_facts(core: &MountCore, kernel: &KernelCache, now: Time, ino: InodeId) -> FileFacts {
+fn file_facts(core: &Core, kernel: &KernelCache, now: Time, ino: InodeId) -> FileFacts {
     let delegation = match core.holds_write_delegation(ino) {
         true if core.is_write_recalled(ino) => WriteDelegation::Recalled,
         true if core.has_exclusive_write(now, ino) => WriteDelegation::Valid,

@@ -4,7 +4,7 @@
 //!
 //! [`Fs`] connects these parts, and starts a new session if the cluster expires the current one:
 //!
-//! - [`MountCore`] talks to the cluster.
+//! - [`Core`] talks to the cluster.
 //! - [`Translator`] turns kernel requests into client calls.
 //! - [`KernelCache`] keeps the kernel's caches coherent with the client's delegations.
 //! - The *safeguards* ([`mmap`] and `failed_writes`) work around kernel behavior that could lose
@@ -41,13 +41,13 @@ pub mod translate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use dfs_client::Core;
 use dfs_client::environment::Environment;
-use dfs_client::mount_core::MountCore;
 use dfs_client::{Call, Job, JobResult};
 use dfs_proto::id_map::IdMap;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::link::{LinkAction, LinkEvent, LinkId};
 use dfs_proto::random::Random;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ClusterId, FileKind, InodeId, Name, ROOT, SessionId};
@@ -90,14 +90,14 @@ const LINKS_PER_SESSION: u64 = 1 << 40;
 
 /// The file system state machine.
 pub struct Fs {
-    core: MountCore,
+    core: Core,
     translator: Translator,
     pub(crate) kernel_cache: KernelCache,
     tracked_requests: TrackedRequests,
     /// Number of interventions by each safeguard.
     safeguard_actions: BTreeMap<&'static str, u64>,
     pub(crate) mappings: Mappings,
-    /// The client's last known [`MountCore::progress_count`].
+    /// The client's last known [`Core::progress_count`].
     progress_seen: u64,
     order: RequestOrder,
     grants: LockGrants,
@@ -141,12 +141,15 @@ impl Fs {
         let mut random = Random::new(seed);
         let environment =
             Environment { rechecks_lookups: options.relaxed.is_zero(), ..Default::default() };
-        let core = MountCore::new(config.clone(), environment.clone(), now, random.next());
+        let mut core = Core::new(config.clone(), now, random.next());
+        core.set_environment(environment.clone());
         let mut kernel_cache = KernelCache::new(options.relaxed);
         kernel_cache.set_timeout(config.op_timeout);
-        if config.injected_bug == Some(dfs_client::InjectedBug::AttributesOvertake) {
+        if config.injected_bug == Some(InjectedBug::AttributesOvertake) {
             kernel_cache.inject_bug();
         }
+        kernel_cache.permissions.trusts_replies =
+            config.injected_bug == Some(InjectedBug::PermissionsAssumed);
         Fs {
             core,
             kernel_cache,
@@ -185,8 +188,6 @@ impl Fs {
         environment.rechecks_lookups = self.environment.rechecks_lookups;
         environment.risk_report = self.environment.risk_report;
         self.core.set_environment(environment.clone());
-        self.kernel_cache.permissions.trusts_replies =
-            environment.injected_bug == Some(SharingBug::PermissionsAssumed);
         self.environment = environment;
     }
 
@@ -391,7 +392,7 @@ impl Fs {
         self.cluster
     }
 
-    pub fn client(&self) -> &MountCore {
+    pub fn client(&self) -> &Core {
         &self.core
     }
 
@@ -495,7 +496,8 @@ impl Fs {
         self.sessions_lost += 1;
         self.config.begin_session(&mut self.random);
         let config = self.config_with_members();
-        self.core = MountCore::new(config, self.environment.clone(), now, self.random.next());
+        self.core = Core::new(config, now, self.random.next());
+        self.core.set_environment(self.environment.clone());
         if let Some(bytes_min) = self.job_bytes_min {
             self.core.enable_jobs(bytes_min);
         }
@@ -531,7 +533,7 @@ impl Fs {
 }
 
 /// Calls `then` with the client's unexpired [`Leases`].
-fn with_leases<R>(core: &MountCore, now: Time, then: impl FnOnce(&Leases) -> R) -> R {
+fn with_leases<R>(core: &Core, now: Time, then: impl FnOnce(&Leases) -> R) -> R {
     let content = |ino: InodeId| core.data_lifetime(ino).filter(|&until| now < until);
     let attributes = |ino: InodeId, version: u64| {
         core.attributes_lifetime(ino, version).filter(|&until| now < until)

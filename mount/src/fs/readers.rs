@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::mount_core::MountCore;
+use dfs_client::Core;
 use dfs_proto::id_map::IdMap;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;
@@ -55,7 +55,7 @@ impl Readers {
         }
     }
 
-    pub(crate) fn on_reply(&mut self, core: &mut MountCore, now: Time, token: u64, reply: &Reply) {
+    pub(crate) fn on_reply(&mut self, core: &mut Core, now: Time, token: u64, reply: &Reply) {
         match (self.awaited.remove(&token), reply) {
             (Some(Some(ino)), Reply::Opened(handle)) => {
                 self.add(ino, *handle);
@@ -75,7 +75,7 @@ impl Readers {
     }
 
     /// Needs no deadline of its own, because the session is renewed every second.
-    pub(crate) fn sweep_if_due(&mut self, core: &mut MountCore, now: Time) {
+    pub(crate) fn sweep_if_due(&mut self, core: &mut Core, now: Time) {
         if now >= self.next_sweep {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.handles.clone().into_iter().for_each(|(ino, _)| self.note(core, now, ino));
@@ -86,7 +86,7 @@ impl Readers {
         self.handles.range((ino, Handle(0))..=(ino, Handle(u64::MAX))).next().is_some()
     }
 
-    fn note(&mut self, core: &mut MountCore, now: Time, ino: InodeId) {
+    fn note(&mut self, core: &mut Core, now: Time, ino: InodeId) {
         if let Some(allows_updates) = &mut self.allows_updates {
             core.note_read(now, ino, allows_updates);
         }

@@ -31,7 +31,7 @@ pub(super) struct Recorder {
     flushes: BTreeSet<u64>,
     /// Files that were written or opened during the current input.
     pub touched: Vec<InodeId>,
-    /// See [`dfs_client::mount_core::MountCore::new_changes`].
+    /// See [`dfs_client::Core::new_changes`].
     pub journal_seen: u64,
     pub next_sweep: Time,
 }

@@ -22,7 +22,7 @@ type CallResult = Result<dfs_client::Reply, Status>;
 impl Fs {
     /// Starts a client call, whose result goes to `owner`.
     pub(super) fn call(&mut self, now: Time, owner: CallOwner, call: Call) {
-        self.core.submit(now, owner.token(), Submission::Plain(call));
+        self.core.submit(now, owner.token(), call);
     }
 
     /// Starts the translator's call `id`.

@@ -6,7 +6,7 @@
 //! so a `stat` asks again.
 
 use dfs_client::Call;
-use dfs_proto::sharing_bug::SharingBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::time::Time;
 use dfs_proto::wire::namespace::{Query, QueryReply};
 
@@ -49,7 +49,7 @@ impl Fs {
         let attributes = self.core.query_busy_directory(now, query).ok_or(None)?;
 
         if let PathQuery::Attributes { thread, .. } = origin
-            && self.environment.injected_bug != Some(SharingBug::OldTimesReported)
+            && self.config.injected_bug != Some(InjectedBug::OldTimesReported)
         {
             match self.threads.as_mut().map(|threads| threads.activity(now, thread)) {
                 Some(Activity::UsesPath) => {}

@@ -423,7 +423,6 @@ fn new_fs(args: &Args, nodes: &[Address], cluster: ClusterId) -> Result<Fs, Stri
         hosts,
         is_read_only: options.read_only,
         compresses: args.compress,
-        injected_bug: None,
         is_durable: args.durable,
         cluster_has_saves: false,
         inspects: false,

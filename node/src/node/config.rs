@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, NodeId};
@@ -40,61 +41,6 @@ pub enum Start {
     /// The node belongs to a fixed list of nodes, which form a cluster once all are up and none is
     /// already in a cluster. A node that finds a cluster joins it.
     Peers { peers: Vec<Address>, replicas: u8 },
-}
-
-/// A bug injected to prove that the simulator detects it. Never set outside tests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum InjectedBug {
-    /// Removals and renames are acknowledged when proposed instead of when committed.
-    AckBeforeCommit,
-    /// The cluster stores one replica per chunk, regardless of `replicas`.
-    OneCopy,
-    /// A restarted node keeps its Raft ID (the simulator gives the same `NodeConfig::id` again).
-    ReuseRaftId,
-    /// A new leader forgets which requests were answered.
-    ForgetRequestTable,
-    /// A late deletion of one upload also deletes other uploads of the same bytes.
-    OtherUploadsIgnored,
-    /// Reads are answered without proof of leadership.
-    ReadFromDeposed,
-    /// Repair leaves out the chunks of some placement groups (see `dfs_proto::cluster::placement`).
-    RepairSkipsPlacementGroups,
-    /// A replica is announced when it is requested, before it has arrived.
-    CopyAnnouncedEarly,
-    /// A drained node leaves as soon as it has no vote.
-    DrainLeavesEarly,
-    /// A new leader expires client leases two seconds early.
-    LeasesCutShort,
-    /// Neither changes nor queries wait for recalls.
-    RecallIgnored,
-    /// A session gets a write delegation while others may still cache the file.
-    ReadersForgotten,
-    /// A fork does not wait for sessions to flush their changes to the source.
-    CopiedUnreported,
-    /// Write delegations are granted inside a subtree that is being forked.
-    GrantedBeforeCopy,
-    /// Nodes do not correct the false chunk lengths and holders that a client reports.
-    ClaimsBelieved,
-    /// The cluster's protocol level is raised without checking the members' levels.
-    RaiseUnasked,
-    /// A newer release applies an entry differently, regardless of the cluster's protocol level.
-    RuleWithoutLevel,
-    /// A newer release allows fewer files per commit, regardless of the cluster's protocol level.
-    LimitWithoutLevel,
-    /// The leader never resends replication orders to data nodes.
-    OrdersSentOnce,
-    /// A data node obeys a deletion without confirming it with the leader.
-    DeletionsObeyed,
-    /// A data node leaves without handing over its chunks.
-    StoreLeavesAtOnce,
-    /// A new leader drops the replica notices that its predecessor had not yet sent to data nodes.
-    OldErrandsForgotten,
-    /// A change to a file does not recall the sessions that cache it through its directory.
-    DirectoryHoldersForgotten,
-    /// The leader keeps serving an encoded page of files after one of them has changed.
-    StalePageServed,
-    /// A write does not recall the sessions that kept a file's data when its attributes changed.
-    DataHoldersForgotten,
 }
 
 /// A node's startup configuration.

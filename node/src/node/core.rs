@@ -12,7 +12,6 @@ use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{LinkEvent, LinkId};
 use dfs_proto::machine::MachineKey;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Term, Timestamp};
@@ -405,10 +404,6 @@ impl Node {
     /// For tests, which make the leader demote nodes this way.
     pub fn set_metadata_nodes(&mut self, count: usize) {
         self.io.config.metadata_nodes = count;
-    }
-
-    pub fn inject_sharing_bug(&mut self, bug: SharingBug) {
-        self.io.sharing_bug = Some(bug);
     }
 
     /// Asserts what must always hold. Costs time proportional to the state.

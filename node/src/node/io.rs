@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, Member, MemberState};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{
@@ -19,7 +20,6 @@ use dfs_proto::link::{
 };
 use dfs_proto::peers::{Peer, Peers, PeersOutput, Ticket};
 use dfs_proto::random::Random;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::time::Time;
 use dfs_proto::types::{
     Address, ChunkHash, ClusterId, NodeId, SessionId, Term, Timestamp, UploadId,
@@ -33,7 +33,7 @@ use dfs_proto::wire::patience::WAIT_NOTICE;
 
 use super::absent_clients::AbsentClients;
 use super::activity::{Activity, failure_of, inline_bytes_of_response};
-use super::config::{InjectedBug, Linger, NodeConfig};
+use super::config::{Linger, NodeConfig};
 
 /// A node that has more incoming links than this closes all idle ones.
 const IDLE_LINKS_CLOSED_ABOVE: usize = 512;
@@ -192,8 +192,6 @@ struct SessionLink {
 /// The context shared by a node's components.
 pub(crate) struct Io {
     pub config: NodeConfig,
-    /// Never set outside tests.
-    pub sharing_bug: Option<SharingBug>,
     /// The ID of this incarnation. A node takes a new ID whenever it restarts or joins again as a
     /// new member.
     pub id: NodeId,
@@ -238,7 +236,6 @@ impl Io {
         links.set_level(config.level);
         let mut io = Io {
             config,
-            sharing_bug: None,
             id,
             random,
             now,

@@ -30,6 +30,6 @@ pub mod saver;
 
 pub use self::core::Node;
 pub use config::Linger;
-pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, InjectedBug, NodeConfig, Start};
+pub use config::{HEARTBEAT_LATE, HEARTBEAT_LATE_DATA_NODE, NodeConfig, Start};
 pub use io::NodeOutput;
 pub(crate) use saver::Saver;

@@ -4,7 +4,7 @@
 //! When a client commits a chunk, it reports the chunk's length and replica holders in a chunk
 //! claim. A false claim lists a node that does not have the chunk.
 
-use dfs_node::node::InjectedBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::types::Term;
 use dfs_proto::wire::message::{MembershipInfo, MetadataDirective, NodeRole};
 

@@ -2,6 +2,7 @@
 //! corrupted state.
 
 use super::*;
+use dfs_proto::injected_bug::InjectedBug;
 
 /// Creating a file with this name panics on nodes that permit fault injection.
 pub(super) const POISON: &str = "dfs-test-panic";
@@ -60,7 +61,7 @@ fn level_rises_after_last_old_node_leaves() {
 #[test]
 fn undecodable_entry_is_never_skipped() {
     let mut world = World::new(310);
-    world.injected_bug = Some(dfs_node::node::InjectedBug::RaiseUnasked);
+    world.injected_bug = Some(InjectedBug::RaiseUnasked);
     world.start(1, Start::Bootstrap { replicas: 2 });
     (world.level, world.injected_bug) = (Level::OLDEST, None);
     [2, 3].into_iter().for_each(|port| world.join(port, &[1]));

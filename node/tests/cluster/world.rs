@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_node::node::{InjectedBug, Node, NodeConfig, NodeOutput, Start};
+use dfs_node::node::{Node, NodeConfig, NodeOutput, Start};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use dfs_client::DataCall;
+use dfs_client::Call;
 use dfs_proto::limits;
 use dfs_proto::wire::sessions::SessionReport;
 use dfs_runtime::clock;
@@ -46,7 +46,7 @@ pub(crate) fn run(store: &Store, name: &str) -> Result<(), Failure> {
     }
 
     // Their leases run out together.
-    let start = |it: &&SessionReport| store.client().submit_data(DataCall::Evict(it.client));
+    let start = |it: &&SessionReport| store.client().submit(Call::Evict(it.client));
     let evictions = Vec::from_iter(evicted.iter().map(start));
     for (session, eviction) in evicted.into_iter().zip(evictions) {
         eviction.and_then(|eviction| eviction.wait()).map_err(failure)?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use dfs_client::blocking::NEW_FILE_MODE;
 use dfs_client::blocking::links::LastLink;
-use dfs_client::{Call, DataCall, WriteStream};
+use dfs_client::{Call, WriteStream};
 use dfs_proto::status::Status;
 use dfs_proto::types::FileKind;
 use dfs_proto::wire::namespace::{Op, SetAttributes, SetTime};
@@ -86,7 +86,7 @@ fn put(store: &Store, src: &Path, target: &TreePath) -> Result<(), Failure> {
         let mut stream = WriteStream::default();
         let writes = DataReader::new(file, &stat).map_while(|piece| {
             let (offset, bytes) = piece.map_err(|error| read_error = Some(error)).ok()?;
-            Some(((), bytes.len(), DataCall::WritePiece(stream.piece(ino, offset, bytes))))
+            Some(((), bytes.len(), Call::WritePiece(stream.piece(ino, offset, bytes))))
         });
         pipelined(client, CtrlC::Cancels, in_bursts(writes))
             .try_for_each(|((), reply)| reply.map(drop))?;

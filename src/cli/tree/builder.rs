@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use dfs_client::{Call, Client, DataCall, Reply, WriteStream};
+use dfs_client::{Call, Client, Reply, WriteStream};
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, Name};
 use dfs_proto::wire::namespace::{NewKind, Op, OpReply, WriteAt};
@@ -293,7 +293,7 @@ impl<'a> TreeBuilder<'a> {
                         let at = WriteAt::Offset(offset);
                         Call::Write { ino, at, bytes, kill_privileges: false }.into()
                     } else {
-                        DataCall::WritePiece(streams[index].piece(ino, offset, bytes))
+                        Call::WritePiece(streams[index].piece(ino, offset, bytes))
                     };
                     Some((index, length, call))
                 }

@@ -15,7 +15,6 @@ use dfs_proto::wire::namespace::OpReply;
 use once_cell::race::OnceBox;
 
 use super::open_files::{HandleId, OpenFiles};
-use crate::calls::whole_chunks::DataCall;
 use crate::core::Core;
 use crate::driver::{Machine, Task};
 use crate::environment::SessionKind;
@@ -36,18 +35,18 @@ pub(super) enum FileUse {
 }
 
 impl FileUse {
-    pub(super) fn with(self, call: impl Into<DataCall>) -> Request {
+    pub(super) fn with(self, call: Call) -> Request {
         Request { call: call.into(), file: self }
     }
 }
 
 pub(super) struct Request {
-    call: DataCall,
+    call: Call,
     pub(super) file: FileUse,
 }
 
 impl Request {
-    pub(super) fn new(call: impl Into<DataCall>) -> Self {
+    pub(super) fn new(call: Call) -> Self {
         Request { call: call.into(), file: FileUse::None }
     }
 }
@@ -188,7 +187,7 @@ impl ClientMachine {
             }
             FileUse::Opens(handle) => {
                 self.open_files.begin_open(handle);
-                if let DataCall::Plain(Call::Open { ino }) = call {
+                if let Call::Open { ino } = call {
                     self.open_files.add_user(ino);
                 }
             }
@@ -196,13 +195,13 @@ impl ClientMachine {
         }
         let token = self.next_token;
         self.next_token += 1;
-        if matches!(call, DataCall::Plain(Call::EndSession)) {
+        if matches!(call, Call::EndSession) {
             // A second `EndSession` means that the caller gave up waiting for the first.
             self.done |= self.end_session.is_some();
             self.end_session = Some(token);
         }
         self.waiting.insert(token, waiting);
-        self.core.submit_data(now, token, call);
+        self.core.submit(now, token, call);
     }
 
     fn on_done(&mut self, token: u64, result: Result<Reply, Status>) {
@@ -211,8 +210,8 @@ impl ClientMachine {
         if let FileUse::Opens(handle) = request.file {
             let files = &mut self.open_files;
             let unused = match (&request.call, &result) {
-                (DataCall::Plain(Call::Open { ino }), Ok(_)) => files.end_open(handle, *ino),
-                (DataCall::Plain(Call::Open { ino }), Err(_)) => files.remove_user(*ino),
+                (Call::Open { ino }, Ok(_)) => files.end_open(handle, *ino),
+                (Call::Open { ino }, Err(_)) => files.remove_user(*ino),
                 (_, Ok(Reply::Op(OpReply::Entry { attributes, .. }))) => {
                     files.add_user(attributes.ino);
                     files.end_open(handle, attributes.ino)

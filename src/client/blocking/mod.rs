@@ -55,7 +55,6 @@ use self::error::{Error, StreamError, context, failure, no_entropy};
 use self::lookup::{path_components, requires_directory};
 use self::machine::{FileUse, Input, Permit, Request};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
-use crate::calls::whole_chunks::DataCall;
 use crate::calls::write::stream_queue::WriteStream;
 use crate::config::Config;
 use crate::driver;
@@ -128,7 +127,7 @@ impl WritePipeline {
         if !piece.is_empty() {
             let offset = self.offset;
             self.offset += piece.len() as u64;
-            let call = DataCall::WritePiece(self.stream.piece(self.ino, offset, piece.into()));
+            let call = Call::WritePiece(self.stream.piece(self.ino, offset, piece.into()));
             let permit = Some(client.permit()?);
             self.in_flight.push_back(client.connection.submit(self.file.with(call), permit)?);
         }
@@ -230,17 +229,10 @@ impl Client {
         self.connection.session()?.permit()
     }
 
-    /// Like [`Self::submit`], for a call that transfers whole chunks.
-    #[doc(hidden)]
-    pub fn submit_data(&self, call: DataCall) -> Result<Pending, Status> {
-        self.connection.submit(Request::new(call), None)
-    }
-
     /// Sets whether the data that this client writes from now on is stored compressed (LZ4). It is
     /// off by default. Every client reads such data, and sizes and quotas count it in full.
     ///
-    /// Data that does not shrink is stored as it is. So is all data until every node runs release
-    /// 0.2 or later.
+    /// Data that does not shrink is stored as it is.
     pub fn set_compression(&self, is_on: bool) {
         self.connection.compresses.store(is_on, Ordering::SeqCst);
         self.connection.notify(Input::SetCompression(is_on));

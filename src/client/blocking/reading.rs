@@ -13,7 +13,6 @@ use super::error::{Error, StreamError, context};
 use super::lookup::retry_if_stale;
 use super::machine::FileUse;
 use super::{Client, STREAM_PIECE_BYTES};
-use crate::calls::whole_chunks::DataCall;
 use crate::interface::{Call, Reply};
 
 /// Maximum number of pieces in flight per stream. Read-ahead fetches further ones.
@@ -44,8 +43,8 @@ impl SmallRead {
         is_small.then_some(SmallRead { ino: file.ino, piece, is_partial, bytes })
     }
 
-    pub(super) fn call(&self) -> DataCall {
-        DataCall::ReadLinked { ino: self.ino, range: self.piece }
+    pub(super) fn call(&self) -> Call {
+        Call::ReadLinked { ino: self.ino, range: self.piece }
     }
 
     /// Fails with `Stale` if the file has outgrown the piece.
@@ -75,7 +74,7 @@ impl Client {
     ) -> Result<u64, StreamError> {
         let mut found = Some(find()?);
         if let Some(read) = found.and_then(|file| SmallRead::plan(&file, range)) {
-            match self.submit_data(read.call())?.wait().and_then(|reply| read.finish(reply)) {
+            match self.submit(read.call())?.wait().and_then(|reply| read.finish(reply)) {
                 Ok(bytes) => {
                     target.write_all(&bytes).map_err(StreamError::Local)?;
                     return Ok(bytes.len() as u64);

@@ -67,7 +67,7 @@ pub(crate) struct DataPath {
     pub(super) last_call: Time,
     /// Whether a chunk was stored or the journal has advanced since the last renewal.
     pub(super) has_flushed: bool,
-    /// See [`crate::mount_core::MountCore::progress_count`].
+    /// See [`crate::Core::progress_count`].
     pub(crate) progress_count: u64,
 }
 

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{FileKind, InodeId};
 use dfs_proto::wire::message::Response;
@@ -15,7 +16,6 @@ use super::journal::local_attributes::{
 };
 use crate::calls::Calls;
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 use crate::delegation_policy::DirectoryEvent;
 use crate::ids::CallId;
 use crate::metadata::acquisitions::{DirectoryAcquisitions, Listing, Page};

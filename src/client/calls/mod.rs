@@ -38,6 +38,7 @@ pub(crate) mod write;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::peers::Peer;
 use dfs_proto::posix::locks::LockMode;
@@ -59,7 +60,6 @@ use self::write::machine::{Failure, WritePurpose};
 use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 use crate::ids::{CallId, Caller, Token};
 use crate::interface::{Call, Reply};
 use crate::io::Timer;
@@ -137,6 +137,10 @@ impl Calls {
                 }
             }
             Call::Hold { ino } => cluster.hold(ino),
+            Call::WritePiece(_)
+            | Call::ReadLinked { .. }
+            | Call::ReadChunk { .. }
+            | Call::WriteExtents { .. } => return self.begin_transfer(cluster, token, call),
             _ if self.is_full_for(&call) => return cluster.complete_call(token, Err(Status::Busy)),
             _ => {
                 self.data.last_call = cluster.now();
@@ -147,7 +151,7 @@ impl Calls {
         cluster.complete_call(token, Ok(Reply::Query(QueryReply::Done)));
     }
 
-    /// See [`crate::mount_core::MountCore::query_cache`].
+    /// See [`crate::Core::query_cache`].
     pub(crate) fn query_cache(
         &mut self,
         cluster: &mut Cluster,
@@ -337,6 +341,7 @@ impl Calls {
             Call::Activity => (Request::Activity, Some(Target::Leader)),
             Call::Sessions(ino) => (Request::Sessions(ino), Some(Target::Leader)),
             Call::Drain(node) => (Request::Drain { node }, Some(Target::Leader)),
+            Call::Evict(client) => (Request::Evict(client), Some(Target::Leader)),
             Call::Shutdown => (Request::Shutdown, Some(Target::Leader)),
             Call::ShutdownUnsaved => (Request::ShutdownUnsaved, Some(Target::Leader)),
             Call::Recover { address, old_cluster } => {

@@ -13,6 +13,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::types::{Attributes, Cookie, Delegation, InodeId, Name};
 use dfs_proto::wire::file_page::{Row, may_have_row};
@@ -21,7 +22,6 @@ use dfs_proto::wire::namespace::{FilePage, Op, Query, QueryReply};
 
 use super::Cluster;
 use super::prefetch::inline_bytes;
-use crate::config::InjectedBug;
 use crate::ids::CallId;
 use crate::metadata::allowance::{ITEM_BYTES, QUERY_BYTES};
 use crate::metadata::delegations::VOLATILE;

@@ -13,6 +13,7 @@ mod scans;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, ROOT};
@@ -21,7 +22,6 @@ use dfs_proto::wire::namespace::{Op, OpReply, Query, QueryReply};
 use dfs_proto::wire::patience::Freshness;
 use dfs_proto::wire::pipelining::SentCommit;
 
-use crate::config::InjectedBug;
 use crate::delegation_policy::{DelegationPolicy, DirectoryEvent};
 use crate::ids::{CallId, Token};
 use crate::interface::{Event, Output, Reply};
@@ -81,6 +81,9 @@ impl Cluster {
     pub(crate) fn new(io: Io, bytes_max: usize) -> Self {
         let mut cache = MetadataCache::new(bytes_max);
         cache.delegations.keeps_old_acls = io.has_injected_bug(InjectedBug::OldAclKept);
+        cache.ignores_own_chmod = io.has_injected_bug(InjectedBug::OwnChmodIgnored);
+        cache.delegations.kept_names.ignores_recalls =
+            io.has_injected_bug(InjectedBug::SearchedNameKept);
         Cluster {
             requests: Requests::new(io.config.session, io.config.nodes.clone()),
             io,

@@ -9,12 +9,12 @@
 
 use std::collections::BTreeSet;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::types::{Attributes, Delegation, FileKind, InodeId, Term};
 use dfs_proto::wire::message::{Grant, Recall, Response};
 
 use super::Cluster;
-use crate::config::InjectedBug;
 use crate::delegation_policy::DirectoryEvent;
 use crate::ids::{InvalidationId, RevocationId};
 use crate::interface::{Invalidation, Output};

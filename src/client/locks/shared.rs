@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LOCK_DELEGATION_KEY;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
@@ -21,7 +22,6 @@ use dfs_proto::wire::namespace::LockWait;
 use super::demand::Demand;
 use super::{LockRequest, Locks, OwnerKey};
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 
 /// Maximum number of files whose use is counted, and so of delegations.
 const FILES_MAX: usize = 4096;

@@ -77,7 +77,7 @@ pub(crate) struct MetadataCache {
     /// The parent and name under which a directory was last seen. Any remote change in a directory
     /// recalls its delegation, but its entry stays cached in the parent, and this finds it there.
     directory_hints: Lru<InodeId, (InodeId, Name)>,
-    /// Injects `SharingBug::OwnChmodIgnored`.
+    /// Injects `InjectedBug::OwnChmodIgnored`.
     pub(crate) ignores_own_chmod: bool,
 }
 

@@ -149,7 +149,7 @@ pub(crate) struct DelegationTable {
     covered: BTreeSet<(HashedEntry, InodeId)>,
     pub(crate) search: SearchCache,
     pub(crate) kept_names: KeptNames,
-    /// Injects [`crate::InjectedBug::OldAclKept`].
+    /// Injects [`crate::::OldAclKept`].
     pub(crate) keeps_old_acls: bool,
 }
 

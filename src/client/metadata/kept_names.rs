@@ -30,7 +30,7 @@ pub(crate) struct KeptNames {
     places: IdMap<InodeId, (InodeId, Name)>,
     /// When the entries or the search delegation of these directories were last recalled.
     recalled_at: IdMap<InodeId, Time>,
-    /// Injects `SharingBug::SearchedNameKept`.
+    /// Injects `InjectedBug::SearchedNameKept`.
     pub(crate) ignores_recalls: bool,
 }
 

@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::peers::{Peer, Ticket};
 use dfs_proto::status::Status;
@@ -47,7 +48,6 @@ use self::journal::Journal;
 use self::router::Router;
 use self::session::Session;
 use self::write_set::WriteSet;
-use crate::config::InjectedBug;
 use crate::environment::SessionKind;
 use crate::ids::{CallId, RequestId, RevocationId};
 use crate::interface::Event;

@@ -1,7 +1,7 @@
 //! Decides when a rename or `rmdir` is [sent right behind](dfs_proto::wire::pipelining)
 //! the journal batch or commit that it depends on.
 
-use dfs_proto::sharing_bug::SharingBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::wire::namespace::Op;
 use dfs_proto::wire::pipelining::{Dependency, Pipelined, SentCommit};
 
@@ -54,7 +54,7 @@ impl Pending {
         let journal_entry = self.after_entry.filter(|entry| !journal.is_applied(*entry));
         let dependency =
             Dependency { journal_entry: journal_entry.unwrap_or(0), commit: self.after_commit };
-        let is_omitted = io.environment.injected_bug == Some(SharingBug::DependencyOmitted);
+        let is_omitted = io.has_injected_bug(InjectedBug::DependencyOmitted);
         match dependency == Dependency::default() || is_omitted {
             true => op,
             false => Pipelined::wrap(op, dependency),

@@ -37,6 +37,7 @@ mod waits;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::posix::pages::PAGE_BYTES;
 use dfs_proto::status::Status;
@@ -55,7 +56,6 @@ use self::unlinked::{Dropped, Unlinked};
 pub(crate) use self::waits::WaitPurpose;
 use self::waits::Waits;
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 use crate::ids::CallId;
 use crate::interface::{Call, Invalidation, Reply};
 use crate::io::Timer;

@@ -173,14 +173,13 @@ fn batches_give_each_item_its_own_result() -> io::Result<()> {
 
 #[test]
 fn a_file_that_is_not_open_is_not_read_after_its_unlink() -> io::Result<()> {
-    use dfs_client::DataCall;
     let cluster = Cluster::start(1);
     let fs = file_system(&cluster);
     fs.write("/file", "old")?;
     let old = fs.open("/file")?;
     fs.write("/file", "new")?;
     let (ino, range) = (old.metadata()?.ino, dfs::types::ByteRange { offset: 0, length: 3 });
-    let read = fs.client().submit_data(DataCall::ReadLinked { ino, range })?.wait();
+    let read = fs.client().submit(dfs_client::Call::ReadLinked { ino, range })?.wait();
     assert_eq!(io::Error::from(read.unwrap_err()).kind(), ErrorKind::StaleNetworkFileHandle);
     Ok(())
 }

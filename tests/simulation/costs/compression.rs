@@ -271,7 +271,7 @@ fn preallocation_costs_only_the_saving_of_its_slots() {
     assert_eq!(cluster.saving(), saving);
 }
 
-/// Well before the next audit. With ten nodes, some holders are data nodes.
+/// With ten nodes, some holders are data nodes.
 #[test]
 fn shared_data_regains_its_saving_when_the_preallocated_file_goes() {
     for nodes in [3, 10] {
@@ -288,7 +288,8 @@ fn shared_data_regains_its_saving_when_the_preallocated_file_goes() {
         assert_eq!(cluster.saving(), 0);
         let set = SetAttributes { size: Some(0), ..Default::default() };
         cluster.call(writer, Call::Op(Op::SetAttributes { ino: copy, set, required_owner: None }));
-        // A data node repeats an announcement only after its next audit.
+        // A data node repeats an announcement only after its next audit. It cannot tell a request
+        // for the size from the confirmation of its own announcement.
         let seconds = if nodes > dfs_proto::limits::METADATA_NODES_MAX { 900 } else { 5 };
         let is_regained = (0..seconds).any(|_| {
             cluster.run.run_for(SECOND);

@@ -1,7 +1,7 @@
 //! Cost of modifying and removing files created by another client. Delegations are acquired in
 //! batches, so one request covers many files and directories.
 
-use dfs_client::InjectedBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::types::FileKind;
 use dfs_proto::wire::namespace::{DirectoryEntry, LockWait, RenameMode, SetLock};

@@ -250,7 +250,7 @@ impl Mount {
         self.kernel.state(|state| state.has_parallel_writes = is_allowed);
     }
 
-    pub fn client(&self) -> &dfs_client::mount_core::MountCore {
+    pub fn client(&self) -> &dfs_client::Core {
         self.fs.client()
     }
 

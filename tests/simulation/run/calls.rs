@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use dfs_client::{Call, DataCall, Reply};
+use dfs_client::{Call, Reply};
 use dfs_proto::status::Status;
 use dfs_proto::types::{Cookie, InodeId};
 use dfs_proto::wire::namespace::{DirectoryEntry, Query, QueryReply};
@@ -60,15 +60,6 @@ impl Run {
         self.sent += 1;
         let token = SCRIPT_TOKENS + self.sent;
         self.submit(client, token, call);
-        token
-    }
-
-    /// Like [`Run::send`], for a client that is not a mount.
-    pub fn send_data(&mut self, client: Pid, call: DataCall) -> u64 {
-        self.sent += 1;
-        let token = SCRIPT_TOKENS + self.sent;
-        self.started.insert((client, token), self.world.now);
-        self.world.submit_data(client, token, call);
         token
     }
 

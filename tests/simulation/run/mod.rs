@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use dfs_client::{Call, Event as ClientEvent, Reply};
 use dfs_node::namespace::Namespace;
-use dfs_node::node::{InjectedBug, NodeConfig, Start};
+use dfs_node::node::{NodeConfig, Start};
 use dfs_proto::cluster::map::ClusterMap;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -93,7 +94,6 @@ pub struct Run {
     pub plan: Plan,
     pub world: World,
     pub checks: Checks,
-    bug: Option<InjectedBug>,
     timers: Vec<Timer>,
     /// Active faults, keyed by the index of the timer that ends them.
     active_faults: BTreeMap<usize, Fault>,
@@ -151,6 +151,7 @@ impl Run {
         world.caches = plan.seed % 2 == 1;
         world.writeback = !plan.seed.is_multiple_of(3);
         world.batches = plan.batches;
+        world.injected_bug = bug;
         if plan.scenario.is_some() {
             world.compression = crate::world::Compression::Half;
             // The workloads are small, so a third of the seeds have caches of 8 KiB to 8 MiB.
@@ -180,7 +181,6 @@ impl Run {
             plan,
             world,
             checks: Checks::default(),
-            bug,
             timers: Vec::new(),
             active_faults: BTreeMap::new(),
             clients,
@@ -219,7 +219,7 @@ impl Run {
     }
 
     pub fn start_node(&mut self, host: Host, start: Start) -> Pid {
-        let reused = self.bug == Some(InjectedBug::ReuseRaftId);
+        let reused = self.world.injected_bug == Some(InjectedBug::ReuseRaftId);
         let is_older = self.started_nodes.insert(host) && host < self.plan.older_nodes;
         if is_older {
             self.older_hosts.insert(host);
@@ -229,7 +229,7 @@ impl Run {
         let config = NodeConfig {
             zone: self.plan.zones.get(host).copied().unwrap_or_default().into(),
             id: reused.then_some(NodeId(host as u64 + 1)),
-            injected_bug: self.bug,
+            injected_bug: self.world.injected_bug,
             level: if is_older { Level::OLDEST } else { Level::OWN },
             metadata_nodes: self.plan.metadata_nodes,
             ..NodeConfig::new(self.plan.address(host), self.plan.nodes[host], start)
@@ -788,18 +788,9 @@ pub fn run_with_data_nodes(seed: u64, bug: Option<InjectedBug>) -> Result<Report
     catch_panic(|| Run::new(Plan::with_data_nodes(seed), bug).run_all_phases())
 }
 
-/// Runs one seed, optionally with a bug injected into the nodes. The error is the panic message.
+/// Runs one seed, optionally with an injected bug. The error is the panic message.
 pub fn run_seed(seed: u64, bug: Option<InjectedBug>) -> Result<Report, String> {
     catch_panic(|| Run::new(Plan::basic(seed), bug).run_all_phases())
-}
-
-/// Runs one seed with a bug injected into the clients and mounts.
-pub fn run_client_seed(seed: u64, bug: dfs_client::InjectedBug) -> Result<Report, String> {
-    catch_panic(|| {
-        let mut run = Run::new(Plan::basic(seed), None);
-        run.world.injected_bug = Some(bug);
-        run.run_all_phases()
-    })
 }
 
 /// Runs a cluster whose nodes are drained one after another, optionally with an injected bug.

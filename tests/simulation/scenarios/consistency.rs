@@ -1,8 +1,9 @@
 //! Races between clients: cache coherence, delegation recalls, deduplication and crash atomicity.
 
 use bytes::Bytes;
-use dfs_client::{Call, InjectedBug, Reply};
-use dfs_node::node::{self, Node};
+use dfs_client::{Call, Reply};
+use dfs_node::node::Node;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
@@ -71,16 +72,10 @@ fn upload_races_deletion(plan: Plan) {
 
 /// One mount appends to a file. Another reads it repeatedly, including during appends, and must see
 /// all acknowledged data.
-pub fn tail_growing_file(
-    plan: Plan,
-    bug: Option<InjectedBug>,
-    node_bug: Option<node::InjectedBug>,
-) {
+pub fn tail_growing_file(plan: Plan, bug: Option<InjectedBug>) {
     let is_old = !plan.seed.is_multiple_of(2);
     let speed = Speed { latency_ns: 200_000, jitter_ns: 2 * MILLISECOND, ns_per_byte: 8 };
-    let mut run =
-        Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, node_bug);
-    run.world.injected_bug = bug;
+    let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, bug);
     run.form();
     let writer = run.start_client(0);
     let watcher = run.start_client(1);
@@ -197,8 +192,7 @@ pub fn increment_mapped_counters(plan: Plan, bug: Option<InjectedBug>) {
     const COUNTERS: u64 = 3;
     const INCREMENTS: u64 = 300;
     let speed = Speed { latency_ns: 50_000, jitter_ns: 300_000, ns_per_byte: 1 };
-    let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, None);
-    run.world.injected_bug = bug;
+    let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, bug);
     run.form();
     let mounts = [run.start_client(0), run.start_client(1)];
     let ino = create_file(&mut run, mounts[0], "numbers");
@@ -243,8 +237,7 @@ pub fn increment_mapped_counters(plan: Plan, bug: Option<InjectedBug>) {
 /// other names in that directory. Its kernel must never use a stale dentry for the file.
 pub fn watch_changing_entry(plan: Plan, bug: Option<InjectedBug>) {
     let speed = Speed { latency_ns: 50_000, jitter_ns: 50_000, ns_per_byte: 1 };
-    let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, None);
-    run.world.injected_bug = bug;
+    let mut run = Run::new(Plan { clients: 2, mounts: true, speed, ..plan.without_faults() }, bug);
     run.form();
     let changer = run.start_client(0);
     let watcher = run.start_client(1);
@@ -337,8 +330,7 @@ pub fn unlink_open_logs(plan: Plan, bug: Option<InjectedBug>) {
     let zones = vec![""; 3];
     let plan =
         Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, ..plan.without_faults() };
-    let mut run = Run::new(plan, None);
-    run.world.injected_bug = bug;
+    let mut run = Run::new(plan, bug);
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
         let is_low = |(_, node): (Pid, &Node)| node.map().level < Level::OWN;
@@ -383,8 +375,7 @@ pub fn replace_file_and_crash(plan: Plan, bug: Option<InjectedBug>) {
     let zones = vec![""; 3];
     let plan =
         Plan { nodes, zones, clients: 2, mounts: false, older_nodes: 0, ..plan.without_faults() };
-    let mut run = Run::new(plan, None);
-    run.world.injected_bug = bug;
+    let mut run = Run::new(plan, bug);
     run.form();
     run.run_until(60 * SECOND, "raising the level", |run| {
         let is_low = |(_, node): (Pid, &Node)| node.map().level < Level::OWN;
@@ -505,7 +496,7 @@ fn deduplicated_upload_survives_concurrent_deletion() {
 
 #[test]
 fn appends_are_visible_on_other_mounts() {
-    with_seeds(6, |seed| tail_growing_file(Plan::basic(seed), None, None));
+    with_seeds(6, |seed| tail_growing_file(Plan::basic(seed), None));
 }
 
 /// Reads overlap later appends, whose recalls make the kernel ignore the sizes in replies.
@@ -589,7 +580,7 @@ fn chmod_after_rename_with_dirty_data() {
 fn caches_stay_coherent_with_workers() {
     with_seeds(3, |seed| {
         let plan = || Plan::basic(seed).with_workers();
-        tail_growing_file(plan(), None, None);
+        tail_growing_file(plan(), None);
         share_register(plan());
         increment_mapped_counters(plan(), None);
         replace_file_and_crash(plan(), None);

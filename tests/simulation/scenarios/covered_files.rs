@@ -1,8 +1,9 @@
 //! Coherence of the files that clients cache through their directory's delegation.
 
 use bytes::Bytes;
-use dfs_client::{Call, InjectedBug, Reply};
-use dfs_node::node::{self, Node};
+use dfs_client::{Call, Reply};
+use dfs_node::node::Node;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::ACCESS_ACL;
 use dfs_proto::status::Status;
@@ -66,7 +67,7 @@ struct Scenario {
 }
 
 impl Scenario {
-    fn new(seed: u64, node_bug: Option<node::InjectedBug>, bug: Option<InjectedBug>) -> Self {
+    fn new(seed: u64, bug: Option<InjectedBug>) -> Self {
         let speed = Speed { latency_ns: 50_000, jitter_ns: 500_000, ns_per_byte: 1 };
         let plan = Plan {
             nodes: vec![256 << 20; 3],
@@ -78,8 +79,8 @@ impl Scenario {
             speed,
             ..Plan::basic(seed).without_faults()
         };
-        let mut run = Run::new(plan, node_bug);
-        (run.world.caches, run.world.injected_bug) = (true, bug);
+        let mut run = Run::new(plan, bug);
+        run.world.caches = true;
         run.world.delegations_max = DELEGATIONS_MAX;
         run.form();
         run.run_until(60 * SECOND, "raising the level", |run| {
@@ -343,12 +344,8 @@ impl Scenario {
 
 /// Clients change files that all of them cache through their directories. After each change, every
 /// client must see the new state. One client is sometimes partitioned, and the leader dies once.
-pub fn change_covered_files(
-    seed: u64,
-    node_bug: Option<node::InjectedBug>,
-    bug: Option<InjectedBug>,
-) {
-    let mut scenario = Scenario::new(seed, node_bug, bug);
+pub fn change_covered_files(seed: u64, bug: Option<InjectedBug>) {
+    let mut scenario = Scenario::new(seed, bug);
     for round in 0..48 {
         scenario.round(round == 32);
         if round % 6 == 0 {
@@ -363,7 +360,7 @@ pub fn change_covered_files(
 
 #[test]
 fn changes_reach_clients_that_cache_whole_directories() {
-    with_seeds(4, |seed| change_covered_files(seed, None, None));
+    with_seeds(4, |seed| change_covered_files(seed, None));
 }
 
 /// The standard workloads and faults, with clients that fetch pages all the time.

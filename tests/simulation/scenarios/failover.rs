@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use dfs_client::Call;
-use dfs_node::node::{self, Node};
+use dfs_node::node::Node;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{XattrCondition, XattrName};
 use dfs_proto::status::Status;
@@ -127,7 +128,7 @@ fn pause_voter_past_compaction(plan: Plan) {
 /// The leader and a client are suspended until a new leader is elected and another client creates a
 /// file. On resuming, they can briefly reach only each other. The deposed leader must not serve a
 /// stale negative lookup.
-pub fn read_from_deposed_leader(plan: Plan, bug: Option<node::InjectedBug>) {
+pub fn read_from_deposed_leader(plan: Plan, bug: Option<InjectedBug>) {
     // With some seeds the clients cache, but the reader's lease expires while it is suspended.
     let (caches, mounts) = [(false, false), (true, false), (true, true)][plan.seed as usize % 3];
     let plan = Plan { nodes: vec![256 << 20; 3], zones: vec![""; 3], clients: 2, mounts, ..plan };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_node::node::InjectedBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::types::{ByteRange, Cookie, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{
     Fork, NewKind, Op, OpReply, Query, QueryReply, RemoveTree, RenameMode,

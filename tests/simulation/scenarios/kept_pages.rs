@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
-use dfs_node::node::InjectedBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::types::ROOT;
 use dfs_proto::wire::namespace::{NewKind, Op, QueryReply, SetAttributes};
 

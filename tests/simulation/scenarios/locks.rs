@@ -1,7 +1,8 @@
 //! Locks that clients grant locally exclude those of other clients, through recalls and faults.
 
-use dfs_client::{Call, InjectedBug, Reply};
+use dfs_client::{Call, Reply};
 use dfs_node::node::Node;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::random::Random;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::environment::Environment;
-use dfs_client::{Call, DataCall, Reply};
+use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
 use dfs_proto::types::{InodeId, ROOT};
@@ -95,7 +95,7 @@ impl Scene {
     }
 
     fn evict_worker(&mut self, client: u32) {
-        let eviction = self.run.send_data(self.command, DataCall::Evict(client));
+        let eviction = self.run.send(self.command, Call::Evict(client));
         self.run.wait(eviction).unwrap();
     }
 

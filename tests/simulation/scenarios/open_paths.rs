@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use dfs_client::{Call, Reply};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::posix::xattr::{ACCESS_ACL, XattrName};
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId, Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, Query, QueryReply, RenameMode, SetAttributes};
@@ -56,7 +56,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(seed: u64, bug: Option<SharingBug>, is_worker_old: bool) -> Scene {
+    fn new(seed: u64, bug: Option<InjectedBug>, is_worker_old: bool) -> Scene {
         let mut cluster = Cluster::new(seed, bug, Level::OWN, 256 << 20);
         if is_worker_old {
             cluster.run.world.older_clients.insert(cluster.run.plan.client_host(0), Level::OLDEST);
@@ -64,7 +64,7 @@ impl Scene {
         Scene::in_cluster(cluster)
     }
 
-    fn with_grace(seed: u64, bug: Option<SharingBug>, grace: Option<Duration>) -> Scene {
+    fn with_grace(seed: u64, bug: Option<InjectedBug>, grace: Option<Duration>) -> Scene {
         let mut cluster = Cluster::new(seed, bug, Level::OWN, 256 << 20);
         cluster.run.world.revoke_after = grace;
         Scene::in_cluster(cluster)
@@ -286,7 +286,7 @@ fn set_reachable(run: &mut Run, is_reachable: bool) {
     }
 }
 
-pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<SharingBug>) -> Coverage {
+pub fn vanish_in_a_shared_tree(seed: u64, bug: Option<InjectedBug>) -> Coverage {
     let mut scene = Scene::new(seed, bug, seed % 6 == 5);
     if seed % 4 == 3 {
         scene
@@ -414,7 +414,7 @@ fn cut_off_in_jobs(scene: &mut Scene) -> (InodeId, Pid) {
 
 /// Others walk through the directory and `stat` it, at any time. The worker must keep everything,
 /// however short its grace period is.
-pub fn walk_past_a_silent_holder(seed: u64, bug: Option<SharingBug>) {
+pub fn walk_past_a_silent_holder(seed: u64, bug: Option<InjectedBug>) {
     let grace = [None, Some(0), Some(6), Some(20)][seed as usize % 4].map(Duration::from_secs);
     let mut scene = Scene::with_grace(seed, bug, grace);
     let (jobs, passer) = cut_off_in_jobs(&mut scene);

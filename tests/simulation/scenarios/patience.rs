@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::{Call, DataCall, Reply};
+use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::{LockKind, LockMode, LockRange};
 use dfs_proto::status::Status;
@@ -307,7 +307,7 @@ fn status_names_the_awaited_client_and_eviction_ends_the_wait() {
     let [awaited] = &scene.awaited()[..] else { panic!("not one client") };
     assert!((58_000..62_000).contains(&awaited.left_ms), "{awaited:?}");
 
-    let eviction = scene.run.send_data(scene.command, DataCall::Evict(awaited.session.client));
+    let eviction = scene.run.send(scene.command, Call::Evict(awaited.session.client));
     scene.run.wait(eviction).unwrap();
     scene.run.wait(waiting).unwrap();
     scene.assert_elapsed(30..32);
@@ -320,7 +320,7 @@ fn evicted_client_never_serves_stale_data() {
     let Scene { holder, file, command, session, .. } = scene;
     scene.buffer_changes();
 
-    let eviction = scene.run.send_data(command, DataCall::Evict((session.0 >> 32) as u32));
+    let eviction = scene.run.send(command, Call::Evict((session.0 >> 32) as u32));
     scene.run.wait(eviction).unwrap();
     scene.assert_elapsed(AFTER_LEASE);
     assert_eq!(scene.run.call(holder, stat(file)).err(), Some(Status::SessionGone));

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::Call;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::{InodeId, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Op, SetAttributes, SetTime, WriteAt};
 use libc::{O_APPEND, O_RDONLY, O_RDWR, O_WRONLY};
@@ -126,7 +126,7 @@ impl Shared {
     }
 }
 
-pub fn restrict_a_busy_file(seed: u64, bug: Option<SharingBug>) {
+pub fn restrict_a_busy_file(seed: u64, bug: Option<InjectedBug>) {
     let mut cluster = Cluster::new(seed, bug, Level::OWN, 256 << 20);
     let mounts = Vec::from_iter((0..MOUNTS).map(|client| cluster.start_mount(client)));
     let library = cluster.run.start_client(MOUNTS);

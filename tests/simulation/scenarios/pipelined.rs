@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::{Call, Reply};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, Cookie, FileKind, InodeId, Name, ROOT, Timestamp};
 use dfs_proto::wire::namespace::{
@@ -219,7 +219,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(seed: u64, bug: Option<SharingBug>, trouble: Trouble) -> Scene {
+    fn new(seed: u64, bug: Option<InjectedBug>, trouble: Trouble) -> Scene {
         let level = if seed % 11 == 10 { Level::OLDEST } else { Level::OWN };
         let memory = if trouble == Trouble::FullCluster { 16 << 20 } else { 256 << 20 };
         let mut cluster = Cluster::new(seed, bug, level, memory);
@@ -436,7 +436,7 @@ impl Scene {
     }
 }
 
-pub fn publish_files(seed: u64, bug: Option<SharingBug>) -> Coverage {
+pub fn publish_files(seed: u64, bug: Option<InjectedBug>) -> Coverage {
     let troubles = [Trouble::None, Trouble::FullCluster, Trouble::Crashes, Trouble::Revocations];
     let mut scene = Scene::new(seed, bug, troubles[seed as usize % 4]);
     if scene.trouble == Trouble::FullCluster {
@@ -495,7 +495,7 @@ async fn remove_tree(kernel: &Kernel, random: &mut Random, parent: InodeId, top:
 }
 
 /// Each mount creates a tree in the shared directory, and then removes that of another mount.
-pub fn remove_trees(seed: u64, bug: Option<SharingBug>) -> Coverage {
+pub fn remove_trees(seed: u64, bug: Option<InjectedBug>) -> Coverage {
     let mut scene = Scene::new(seed, bug, Trouble::None);
     for _ in 0..3 {
         for removes in [false, true] {
@@ -527,7 +527,7 @@ pub fn remove_trees(seed: u64, bug: Option<SharingBug>) -> Coverage {
 }
 
 /// Runs the scenario, in which each of these topics of the coverage must sometimes be true.
-fn check(count: u64, scenario: fn(u64, Option<SharingBug>) -> Coverage, topics: &[&str]) {
+fn check(count: u64, scenario: fn(u64, Option<InjectedBug>) -> Coverage, topics: &[&str]) {
     let (mut coverage, mut seeds) = (Coverage::default(), 0);
     with_seeds(count, |seed| {
         coverage.add(scenario(seed, None));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::Call;
-use dfs_node::node::InjectedBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use dfs_client::{Call, DataCall, Reply, WriteStream};
+use dfs_client::{Call, Reply, WriteStream};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, InodeId};
@@ -75,7 +75,7 @@ impl Writer {
         {
             let piece = self.stream.piece(self.ino, self.data.len() as u64, bytes.clone());
             self.data.extend_from_slice(&bytes);
-            let token = run.send_data(client, DataCall::WritePiece(piece));
+            let token = run.send(client, Call::WritePiece(piece));
             self.in_flight.push_back((token, self.data.len()));
         }
         !self.in_flight.is_empty()
@@ -195,10 +195,10 @@ fn a_stream_is_as_fast_as_unordered_writes() {
             let (offset, bytes) = (slot << 20, Random::new(slot).bytes(MIB).into());
             let at = WriteAt::Offset(offset);
             let call = match is_ordered {
-                true => DataCall::WritePiece(stream.piece(ino, offset, bytes)),
+                true => Call::WritePiece(stream.piece(ino, offset, bytes)),
                 false => Call::Write { ino, at, bytes, kill_privileges: false }.into(),
             };
-            in_flight.push_back(run.send_data(client, call));
+            in_flight.push_back(run.send(client, call));
             if in_flight.len() == WINDOW {
                 run.wait(in_flight.pop_front().unwrap()).unwrap();
             }
@@ -232,7 +232,7 @@ fn a_stream_continues_in_another_session_only_in_order() {
     let pieces = [0, 1, 2].map(|offset| stream.piece(ino, offset, Bytes::from_static(b"x")));
     let gone = Some(Status::SessionGone);
     for (client, index, error) in [(old, 0, None), (new, 2, gone), (new, 1, None), (new, 2, None)] {
-        let token = run.send_data(client, DataCall::WritePiece(pieces[index].clone()));
+        let token = run.send(client, Call::WritePiece(pieces[index].clone()));
         assert_eq!(run.wait(token).err(), error);
     }
 }

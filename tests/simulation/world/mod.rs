@@ -14,14 +14,14 @@ use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
 use dfs_client::environment::{Environment, Placement};
-use dfs_client::{Call, Config, Event as ClientEvent, InjectedBug, Reply};
+use dfs_client::{Call, Config, Event as ClientEvent, Reply};
 use dfs_mount::fs::translate::Options;
 use dfs_node::node::{Linger, Node, NodeConfig};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::link::{Frame, Hello, LinkAction, LinkEvent, LinkId, NO_LISTENER, SessionToken};
 use dfs_proto::random::Random;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, InodeId, NodeId, SessionId, Timestamp};
@@ -154,8 +154,6 @@ pub struct World {
     pub workers: Option<WorkerOptions>,
     /// A bug to inject into new clients and mounts.
     pub injected_bug: Option<InjectedBug>,
-    /// A bug to inject into all new processes.
-    pub sharing_bug: Option<SharingBug>,
     /// Hosts whose clients emulate an older release.
     pub older_clients: BTreeMap<Host, Level>,
     /// CPU-starved hosts, each with a period in nanoseconds. The host's process runs only once per
@@ -258,7 +256,6 @@ impl World {
             placement: None,
             local_nodes: BTreeMap::new(),
             injected_bug: None,
-            sharing_bug: None,
             older_clients: BTreeMap::new(),
             busy: BTreeMap::new(),
             drift_ppm: 100,
@@ -334,10 +331,7 @@ impl World {
         let clock = self.clock();
         let seed = self.random.next();
         self.hosts.insert(address, host);
-        let mut node = create(config, clock.local(self.now), clock.wall(self.now), seed);
-        if let Some(bug) = self.sharing_bug {
-            node.inject_sharing_bug(bug);
-        }
+        let node = create(config, clock.local(self.now), clock.wall(self.now), seed);
         self.start(Process::new(pid, host, clock, Program::Node(Box::new(node))))
     }
 
@@ -401,7 +395,6 @@ impl World {
             timeouts: caches.then(|| dfs_client::timeouts::Timeouts::of_mount(self.op_timeout)),
             is_durable: self.durable_clients.contains(&host),
             revoke_after,
-            injected_bug: self.sharing_bug,
             ..Environment::default()
         });
         if let Some(options) = self.workers {
@@ -610,13 +603,6 @@ impl World {
     /// Submits a call to a client. The reply arrives as [`Notification::Done`].
     pub fn submit(&mut self, client: Pid, token: u64, call: Call) {
         self.run_process(client, |process, now| process.submit(now, token, call));
-    }
-
-    pub fn submit_data(&mut self, client: Pid, token: u64, call: dfs_client::DataCall) {
-        self.run_process(client, |process, now| {
-            let Program::Client(core) = &mut process.program else { panic!("not a plain client") };
-            core.submit_data(process.clock.local(now), token, call);
-        });
     }
 
     /// When the next event is due.

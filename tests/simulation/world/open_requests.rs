@@ -103,6 +103,9 @@ fn of_query(query: &Query) -> Needed {
 }
 
 fn of_op(op: &Op) -> Needed {
+    if let Op::Pipelined(pipelined) = op {
+        return of_op(&pipelined.op());
+    }
     let footprint = op.footprint();
     let inodes = footprint.changed.into_iter().chain(footprint.read);
     let entries = footprint.names().map(|it| (it.directory, it.name.clone().into_owned()));

@@ -82,7 +82,7 @@ enum Step {
 pub(crate) struct KernelPermissions {
     /// Unset with `relaxed=`, which permits old permissions.
     pub(crate) is_enabled: bool,
-    /// Injects `SharingBug::PermissionsAssumed`.
+    /// Injects `InjectedBug::PermissionsAssumed`.
     pub(crate) trusts_replies: bool,
     inodes: IdMap<InodeId, Inode>,
     updates: BTreeMap<InodeId, Update>,

@@ -45,7 +45,8 @@ mod writeback_queue;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use dfs_client::{Config, InjectedBug};
+use dfs_client::Config;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::InodeId;

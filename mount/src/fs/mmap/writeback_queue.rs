@@ -126,7 +126,7 @@ pub(crate) struct WritebackQueue {
     running_bytes: u64,
     detached_bytes: u64,
     detached_bytes_max: u64,
-    /// The last known [`lease_epoch`](dfs_client::mount_core::MountCore::lease_epoch).
+    /// The last known [`lease_epoch`](dfs_client::Core::lease_epoch).
     lease_epoch: Option<u64>,
     /// The files that may have stores from before an outage. Their programs may have exited in it.
     interrupted: BTreeSet<InodeId>,

@@ -18,6 +18,7 @@ use dfs_proto::cluster::locality::split_receipts;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
 use dfs_proto::cluster::placement;
 use dfs_proto::compression::{RATIO_MAX, StoredChunk};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -29,7 +30,6 @@ use dfs_proto::wire::namespace::ChunkClaim;
 
 use crate::chunk::ChunkStore;
 use crate::namespace::{Command, Namespace, PlacedChunk, can_be_under_pressure, count_replicas};
-use crate::node::config::InjectedBug;
 use crate::node::io::{Io, Purpose, Stage};
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;

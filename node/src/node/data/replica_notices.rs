@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use dfs_proto::cluster::locality::split_receipts;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::{ChunkHash, NodeId};
@@ -19,7 +20,6 @@ use dfs_proto::wire::message::{HeldReplica, ReplicationOrder, Request};
 use dfs_proto::wire::namespace::ChunkClaim;
 
 use crate::namespace::Namespace;
-use crate::node::config::InjectedBug;
 use crate::node::io::{Io, Purpose};
 use crate::node::replication::store::MetadataStore;
 

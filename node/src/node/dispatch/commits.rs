@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::{ClusterMap, MemberState};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{InodeId, NodeId, SessionId, Term};
@@ -13,7 +14,6 @@ use dfs_proto::wire::pipelining::Pipelined;
 use dfs_proto::wire::relinks::Relinks;
 
 use crate::namespace::{Command, Effect};
-use crate::node::config::InjectedBug;
 use crate::node::core::Node;
 use crate::node::data::storage::oldest_open_upload;
 use crate::node::io::ReplyTo;

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::posix::locks::LockOwner;
 use dfs_proto::status::Status;
@@ -40,7 +41,6 @@ use super::gc::orphans::is_any_open;
 use super::space_holders::SpaceHolders;
 use super::uncounted::UncountedSpace;
 use crate::namespace::{Command, Namespace, SUSPENDED, SessionInodeNumbers};
-use crate::node::config::InjectedBug;
 use crate::node::io::{Io, ReplyTo};
 use crate::node::replication::store::MetadataStore;
 use crate::raft::Settings;

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::posix::locks::LockOwner;
@@ -33,7 +34,6 @@ use dfs_proto::wire::message::{Findings, Grant, Notice, Request, Response};
 use dfs_proto::wire::namespace::{Op, OpReply, Query, Space, WriteIf};
 use dfs_proto::wire::pipelining::Pipelined;
 
-use super::config::InjectedBug;
 use super::data::storage::Storage;
 use super::io::{Io, Purpose, ReplyTo};
 use super::membership::formation::Formation;

@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
 use dfs_proto::sparse_maps::decrement;
@@ -21,7 +22,6 @@ use dfs_proto::wire::fsck::Check;
 use dfs_proto::wire::namespace::Query;
 use dfs_proto::wire::patience::Freshness;
 
-use crate::node::config::InjectedBug;
 use crate::node::io::{Io, ReplyTo};
 use crate::raft::RaftGroup;
 

@@ -12,13 +12,14 @@ use bytes::Bytes;
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::countdown::Countdown;
 use dfs_proto::health::count;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
 use dfs_proto::types::NodeId;
 use dfs_proto::wire::message::{Notice, Request};
 
 use crate::namespace::{Namespace, Shutdown};
-use crate::node::config::{InjectedBug, Linger};
+use crate::node::config::Linger;
 use crate::node::io::{Io, NodeOutput, Purpose, Stage};
 use crate::node::replication::store::MetadataStore;
 

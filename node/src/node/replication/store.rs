@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
@@ -19,7 +20,6 @@ use super::checkpoints::Checkpoints;
 use super::clock::ClusterClock;
 use super::tasks::{LeaderTask, LeaderTasks};
 use crate::namespace::{Command, LogEntry, Namespace, SpaceLimits, Undecodable};
-use crate::node::config::InjectedBug;
 use crate::node::io::{Io, NodeOutput, ReplyTo};
 use crate::raft::RaftGroup;
 

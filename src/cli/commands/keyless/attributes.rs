@@ -23,17 +23,14 @@ pub(crate) fn numbers<const N: usize>(value: &str) -> [Option<u64>; N] {
     [(); N].map(|()| fields.next()?.parse().ok())
 }
 
-/// Like [`numbers`], for an attribute that an older mount may lack.
+/// Like [`numbers`], for an attribute that the path may lack.
 pub(crate) fn read_numbers<const N: usize>(path: &Path, attribute: &str) -> [Option<u64>; N] {
     numbers(&read(path, attribute).ok().flatten().unwrap_or_default())
 }
 
-/// Whether a directory holds snapshots. On an older mount, this has to go by its name.
+/// Whether a directory holds snapshots.
 pub(crate) fn is_snapdir(path: &Path) -> bool {
-    match read_numbers(path, INODE) {
-        [_, Some(flag)] => flag == 1,
-        _ => path.canonicalize().is_ok_and(|real| real.ends_with(".snap")),
-    }
+    matches!(read_numbers(path, INODE), [_, Some(1)])
 }
 
 /// Gives this thread's next `mkdir` or `rmdir` of `path` the meaning of `attribute`.
@@ -44,7 +41,7 @@ pub(crate) fn announce(attribute: &str, path: &Path) -> io::Result<()> {
 
 pub(crate) fn explain(what: impl fmt::Display, error: &io::Error) -> Failure {
     let cause = match error.raw_os_error().unwrap_or_default() {
-        libc::EOPNOTSUPP => "this needs a key, or a newer release of the mount and the nodes",
+        libc::EOPNOTSUPP => "this needs a key",
         libc::ENXIO => {
             "this needs a key, because the mount cannot identify you: you are in a user \
              namespace, or it has the option idmap, or cannot see your process or its mounts"

@@ -34,7 +34,6 @@ pub(crate) fn fork(source: &Path, target: &Path) -> Result<(), Failure> {
         libc::EDEADLK => "it may contain a mount point",
         libc::EXDEV => "the paths are on different mounts, or their quotas would be nested",
         libc::EACCES => "a read-only mount shows it, and you may not be able to read all of it",
-        libc::EOPNOTSUPP => "the mount or the nodes are of an older release",
         _ => {
             let what = format!("cannot fork {} to {}", source.display(), target.display());
             return Err(Failure::local(what, &error));

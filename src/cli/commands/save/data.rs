@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_client::{Client, DataCall};
+use dfs_client::Call;
+use dfs_client::Client;
 use dfs_proto::limits;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};
@@ -33,7 +34,7 @@ impl DataWriter<'_> {
         files: &[(usize, &Entry)],
     ) -> Result<Written, Failure> {
         let client = self.client;
-        let mut run = |calls: &mut dyn Iterator<Item = (usize, usize, DataCall)>| {
+        let mut run = |calls: &mut dyn Iterator<Item = (usize, usize, Call)>| {
             pipelined(client, CtrlC::Cancels, in_bursts(calls)).try_for_each(|(index, reply)| {
                 reply.map(drop).or_else(|status| builder.tolerate(&new[index].display_path, status))
             })
@@ -60,12 +61,11 @@ impl DataWriter<'_> {
                 return None;
             }
             let bytes = chunk.as_ref().map_or(patch.length as usize, Bytes::len);
-            (bytes > 0).then(|| {
-                (index, bytes, DataCall::WriteExtents { ino, patches: vec![patch], chunk })
-            })
+            (bytes > 0)
+                .then(|| (index, bytes, Call::WriteExtents { ino, patches: vec![patch], chunk }))
         }))?;
         run(&mut references.into_iter().map(|((index, ino), patches)| {
-            (index, 0, DataCall::WriteExtents { ino, patches, chunk: None })
+            (index, 0, Call::WriteExtents { ino, patches, chunk: None })
         }))?;
         for (index, entry) in files {
             let Some(why) = errors.get(index) else { continue };

@@ -6,7 +6,8 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use dfs_client::{Client, DataCall};
+use dfs_client::Call;
+use dfs_client::Client;
 use dfs_proto::limits::CHUNK_BYTES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Name, Replicas};
@@ -76,7 +77,7 @@ fn upload(client: &Client, chunks: impl Iterator<Item = Bytes>) -> Result<(), St
             let at = WriteAt::Offset(slot * CHUNK_BYTES_MAX as u64);
             let source = Source::Chunk { hash: ChunkHash::of(&bytes), offset: 0 };
             let patches = vec![Patch { at, length: bytes.len() as u64, source }];
-            ((), bytes.len(), DataCall::WriteExtents { ino, patches, chunk: Some(bytes) })
+            ((), bytes.len(), Call::WriteExtents { ino, patches, chunk: Some(bytes) })
         });
         pipelined(client, CtrlC::Cancels, writes).try_for_each(|((), reply)| reply.map(drop))
     });

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use dfs_client::{Call, Client, DataCall, Reply};
+use dfs_client::{Call, Client, Reply};
 use dfs_proto::limits::{SLOT_BYTES, WRITE_PATCHES_MAX};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -80,7 +80,7 @@ impl<'a> Pins<'a> {
     pub(crate) fn take(&self) -> impl Iterator<Item = Result<(ObjectName, Bytes), Status>> {
         let reads = self.chunks.iter().enumerate().map(|(slot, (_, length))| {
             let offset = slot as u64 * SLOT_BYTES;
-            (slot, *length as usize, DataCall::ReadChunk { ino: self.ino, offset })
+            (slot, *length as usize, Call::ReadChunk { ino: self.ino, offset })
         });
         let (mut first, mut held) = (0, 0);
         pipelined(self.client, CtrlC::Cancels, reads).map(move |(slot, read)| {
@@ -90,7 +90,7 @@ impl<'a> Pins<'a> {
             if held >= self.space.available / RELEASE_DIVISOR
                 || end == self.chunks.len().min(first + WRITE_PATCHES_MAX)
             {
-                self.client.submit_data(self.write(first..end, |_| Source::Hole))?.wait()?;
+                self.client.submit(self.write(first..end, |_| Source::Hole))?.wait()?;
                 (first, held) = (end, 0);
             }
             Ok((self.chunks[slot].0, bytes))
@@ -101,13 +101,13 @@ impl<'a> Pins<'a> {
         &self,
         slots: impl Iterator<Item = usize>,
         source: impl Fn(ObjectName) -> Source,
-    ) -> DataCall {
+    ) -> Call {
         let patches = slots.map(|slot| {
             let (chunk, length) = self.chunks[slot];
             let at = WriteAt::Offset(slot as u64 * SLOT_BYTES);
             Patch { at, length: length.into(), source: source(chunk) }
         });
-        DataCall::WriteExtents { ino: self.ino, patches: patches.collect(), chunk: None }
+        Call::WriteExtents { ino: self.ino, patches: patches.collect(), chunk: None }
     }
 }
 

@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use dfs_client::{Call, Client, DataCall, ReadDir, Reply};
+use dfs_client::{Call, Client, ReadDir, Reply};
 use dfs_proto::limits::READDIR_ENTRIES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, ByteRange, Cookie, FileKind, InodeId, Name, ROOT};
@@ -221,7 +221,7 @@ struct ReadPlan {
     incomplete: Vec<(usize, InodeId)>,
     /// The chunks to read, each with the error of that read, if any.
     chunks: HashMap<ObjectName, Option<Status>>,
-    calls: Vec<(ObjectName, usize, DataCall)>,
+    calls: Vec<(ObjectName, usize, Call)>,
 }
 
 impl<'a> Saver<'a> {
@@ -1001,7 +1001,7 @@ impl<'a> Saver<'a> {
                 }
                 let call = match length == u64::from(total) {
                     true => Call::Read { ino, range }.into(),
-                    false => DataCall::ReadChunk { ino, offset: at },
+                    false => Call::ReadChunk { ino, offset: at },
                 };
                 plan.calls.push((object, total as usize, call));
             }

@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use dfs_proto::cluster::map::Member;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ByteRange, ChunkHash, InodeId, NodeId};
@@ -23,7 +24,6 @@ use crate::calls::table::{StagedChunk, Work};
 use crate::calls::write::patches::plan_segments;
 use crate::chunks::NewChunk;
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 use crate::ids::{CallId, Caller};
 
 impl DataPath {

@@ -14,6 +14,7 @@
 //! The kernel may cache a locally created inode right away, because no other session knows of it
 //! yet. [`Cluster::on_batch_applied`] describes what happens once the leader has the inode.
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrFlags};
 use dfs_proto::posix::xattr_rules::{Inherited, XattrRequest};
@@ -26,7 +27,6 @@ use dfs_proto::wire::quota::QuotaUsage;
 
 use crate::calls::data_path::DataPath;
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 use crate::delegation_policy::DirectoryEvent;
 use crate::metadata::delegated_directories::EntryName;
 use crate::metadata::dentries::Entry;

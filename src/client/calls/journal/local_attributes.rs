@@ -11,10 +11,10 @@
 //!   `node/src/namespace/ops/open_paths.rs`.
 
 use dfs_proto::cluster::replicas::REPLICAS_ATTRIBUTE;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::posix::xattr::{CAPABILITY, XattrFlags};
 use dfs_proto::posix::xattr_rules::{XATTR_RECORD_BYTES, XattrOutcome, XattrRequest, record_bytes};
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::types::{Attributes, FileKind, InodeId};
 use dfs_proto::wire::batch::{Change, JournalEntry, XattrChange};
@@ -152,7 +152,7 @@ impl DataPath {
         let Attributes { ino, mut size, mut blocks, mut data_version, .. } = committed;
         if committed.kind == FileKind::Directory
             && cluster.cache.delegations.is_acquired(ino)
-            && cluster.io.environment.injected_bug != Some(SharingBug::PermissionsBuffered)
+            && !cluster.io.has_injected_bug(InjectedBug::PermissionsBuffered)
         {
             require(xattr.is_none() && !changes_directory_permissions(&committed, set))?;
         }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
@@ -21,7 +22,6 @@ use crate::calls::write::patches::{Piece, plan, plan_segments};
 use crate::calls::write::stream_queue::Stage;
 use crate::chunks::{NewChunk, Uploaded};
 use crate::cluster::Cluster;
-use crate::config::InjectedBug;
 use crate::ids::{CallId, Caller};
 use crate::interface::{Call, Reply};
 use crate::io::Timer;

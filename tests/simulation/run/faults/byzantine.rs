@@ -6,6 +6,7 @@
 //! Other clients must observe nothing worse than delays.
 
 use bytes::Bytes;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::link::{Frame, Hello, Lane, LinkAction, LinkId, ProcessKind, SessionToken};
 use dfs_proto::random::Random;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use dfs_client::Call;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
-use dfs_proto::sharing_bug::SharingBug;
 
 use crate::kernel::{Kernel, Linux, Load};
 use crate::plan::{Fault, LEADER, Plan};
@@ -37,7 +37,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts three nodes of this level, with `memory` bytes each.
-    pub fn new(seed: u64, bug: Option<SharingBug>, level: Level, memory: u64) -> Cluster {
+    pub fn new(seed: u64, bug: Option<InjectedBug>, level: Level, memory: u64) -> Cluster {
         let mut random = Random::new(seed ^ 0xb5);
         let latency_ns = [20_000, 200_000, 2 * MILLISECOND][random.below(3) as usize];
         let plan = Plan {
@@ -49,8 +49,7 @@ impl Cluster {
             drift_ppm: [100, 500][random.below(2) as usize],
             ..quiet_plan(seed)
         };
-        let mut run = Run::new(plan, None);
-        run.world.sharing_bug = bug;
+        let mut run = Run::new(plan, bug);
         (run.world.caches, run.world.writeback) = (true, true);
 
         run.form();

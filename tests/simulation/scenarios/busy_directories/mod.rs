@@ -16,8 +16,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use dfs_client::{Call, Reply};
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::types::{Name, ROOT};
 use dfs_proto::wire::namespace::{NewKind, Query, QueryReply};
 
@@ -91,7 +91,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(seed: u64, bug: Option<SharingBug>) -> Scene {
+    fn new(seed: u64, bug: Option<InjectedBug>) -> Scene {
         let (is_old, is_upgraded) = (seed % 8 == 7, seed % 8 == 5);
         let level = if is_old || is_upgraded { Level::OLDEST } else { Level::OWN };
         let mut cluster = Cluster::new(seed, bug, level, 256 << 20);
@@ -343,7 +343,7 @@ impl Scene {
 }
 
 /// Plays each sequel once, in random order. Half of the seeds have faults throughout.
-pub fn share_directories(seed: u64, bug: Option<SharingBug>) -> Coverage {
+pub fn share_directories(seed: u64, bug: Option<InjectedBug>) -> Coverage {
     let mut scene = Scene::new(seed, bug);
     let mut sequels = SEQUELS;
     sequels.sort_by_cached_key(|_| scene.cluster.random.next());

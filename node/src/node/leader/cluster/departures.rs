@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use dfs_proto::cluster::map::{Member, MemberState};
 use dfs_proto::countdown::Countdown;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
@@ -21,7 +22,7 @@ use dfs_proto::types::NodeId;
 use super::saves::Saves;
 use super::turns::choose_turn;
 use crate::namespace::{Command, Namespace, Shutdown, ShutdownStep};
-use crate::node::config::{InjectedBug, Linger};
+use crate::node::config::Linger;
 use crate::node::data::repair::Repair;
 use crate::node::io::{Io, ReplyTo};
 use crate::node::membership::leave::running_peers;

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::MemberState;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::limits;
 use dfs_proto::time::Time;
@@ -19,7 +20,7 @@ use dfs_proto::wire::message::Notice;
 
 use super::members::Members;
 use crate::namespace::{Command, Namespace, Raise};
-use crate::node::config::{InjectedBug, RAISE_AFTER};
+use crate::node::config::RAISE_AFTER;
 use crate::node::data::storage::Storage;
 use crate::node::io::{Io, ReplyTo};
 use crate::node::replication::store::MetadataStore;

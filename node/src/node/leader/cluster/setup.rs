@@ -2,11 +2,12 @@
 //! current.
 
 use dfs_proto::cluster::map::{ClusterMap, Member, NAMESPACE_BYTES_MIN};
+use dfs_proto::injected_bug::InjectedBug;
 
 use super::level;
 use super::members::share_of;
 use crate::namespace::{Command, SpaceLimits};
-use crate::node::config::{InjectedBug, Start};
+use crate::node::config::Start;
 use crate::node::io::Io;
 use crate::node::membership::formation::Formation;
 use crate::node::replication::store::MetadataStore;

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use dfs_proto::cluster::map::Member;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::limits;
 use dfs_proto::link::LinkId;
-use dfs_proto::sharing_bug::SharingBug;
 use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Cookie, Delegation, InodeId, SessionId, Term};
@@ -28,7 +28,6 @@ use super::reclaims::PendingReclaims;
 use super::releases::Releases;
 use super::silent_holders::{Need, RETRY_GAP, grace_period};
 use crate::namespace::{Command, Namespace, Session, SessionState};
-use crate::node::config::InjectedBug;
 use crate::node::io::Io;
 use crate::node::replication::store::MetadataStore;
 use crate::node::replication::tasks::LeaderTask;
@@ -125,8 +124,8 @@ impl Caching {
             let (by, done) = (id.session, &op.invalidated);
             recalls.extend(covered_files.conflicts(by, lock_set, done, delegations, namespace));
         }
-        let forgotten = match (io.sharing_bug, lock_set.acquires.is_empty()) {
-            (Some(SharingBug::SearchOutlivesChmod), true) => Some(Delegation::SEARCH),
+        let forgotten = match (io.config.injected_bug, lock_set.acquires.is_empty()) {
+            (Some(InjectedBug::SearchOutlivesChmod), true) => Some(Delegation::SEARCH),
             _ => io.has_injected_bug(InjectedBug::DataHoldersForgotten).then_some(Delegation::DATA),
         };
         if let Some(forgotten) = forgotten {
@@ -462,7 +461,7 @@ impl Caching {
     fn revoke_or_wait(&mut self, io: &mut Io, metadata: &mut MetadataStore, number: u64) {
         let Some(recall) = self.queue.recalls.get(number) else { return };
         let is_needed = recall.waiters.iter().any(|waiter| waiter.may_revoke());
-        if !is_needed && io.sharing_bug != Some(SharingBug::RevokedForNobody) {
+        if !is_needed && !io.has_injected_bug(InjectedBug::RevokedForNobody) {
             return;
         }
         let (namespace, holder) = (&metadata.namespace, recall.session);
@@ -480,7 +479,7 @@ impl Caching {
         }
 
         let mut inos = Vec::from_iter(recall.awaited_inodes());
-        if io.sharing_bug == Some(SharingBug::RevokedForNobody) {
+        if io.has_injected_bug(InjectedBug::RevokedForNobody) {
             inos.extend(recall.items.iter().filter_map(|item| match item {
                 Recall::Inode { ino, .. } => Some(*ino),
                 Recall::Name { .. } => None,

@@ -14,7 +14,7 @@
 //!
 //! A responsive holder is recalled instead, because only it knows the directory's times.
 
-use dfs_proto::sharing_bug::SharingBug;
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::types::{InodeId, SessionId};
 
 use super::leases::Leases;
@@ -58,7 +58,7 @@ impl OpenPaths<'_> {
     }
 
     fn surely_exists(&self, ino: InodeId) -> bool {
-        let is_assumed = self.io.sharing_bug == Some(SharingBug::RemovalsOverlooked);
+        let is_assumed = self.io.has_injected_bug(InjectedBug::RemovalsOverlooked);
         self.namespace.is_directory(ino) && (!self.namespace.may_be_removed(ino) || is_assumed)
     }
 }

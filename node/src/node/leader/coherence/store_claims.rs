@@ -1,8 +1,8 @@
 //! Decides who waits for [store claims](dfs_proto::wire::store_claims).
 //!
 //! A claim is like a write delegation that several sessions can hold. It is granted once nobody
-//! else caches the file, and other sessions' requests then wait for it as for a recall. Mounts of
-//! release 0.6.0 need claims to answer recalls, so two exceptions prevent deadlocks:
+//! else caches the file, and other sessions' requests then wait for it as for a recall. Two
+//! exceptions prevent deadlocks:
 //!
 //! - Claimants do not wait for each other. Each holds back its own applications instead. An
 //!   exclusive claim is waited for, because nobody else caches its file.
