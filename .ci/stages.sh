@@ -201,14 +201,15 @@ stage_licenses() {
         --allow license-exception-not-encountered
 }
 
+# These two use `buffered`, which was the default of 0.8.0. Drop that after the next release.
 stage_costs() {
     local old
     install_packages valgrind:valgrind
     cargo build --quiet --locked --release --bins
     old=$(tests/build_release.sh "$(awk 'END { print $3 }' tests/releases.txt)" --release)
-    tests/bench/instructions.py "$old" target/release
+    tests/bench/instructions.py -o buffered "$old" target/release
 }
 
 stage_compare() {
-    tests/bench/compare/run
+    tests/bench/compare/run -o buffered
 }

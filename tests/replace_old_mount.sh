@@ -97,7 +97,12 @@ recover "$old"
 replace "$new"
 
 # switch PROGRAMS: starts a mount process, and takes none of the errors that it inherits.
-switch() { start "mount-$((++step))" "$1/dfs-mount" --foreground --replace "$point"; }
+switch() {
+    local options=rw
+    # Otherwise it could not lose a closed file. 0.8.0 lacks the option, and always behaves so.
+    [[ $1 == "$old" ]] || options=buffered
+    start "mount-$((++step))" "$1/dfs-mount" --foreground --replace -o "$options" "$point"
+}
 
 # lose PROGRAMS NAME: crashes with a buffered write in NAME/part, and recovers with these programs.
 lose() {

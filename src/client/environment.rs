@@ -23,9 +23,7 @@ pub struct Environment {
     pub is_read_only: bool,
     /// Whether the client compresses the chunks that it uploads.
     pub compresses: bool,
-    /// Whether the client buffers only the data of open files. Changes of names and attributes then
-    /// go to the leader, and a mount commits a file when it is closed.
-    pub is_durable: bool,
+    pub durability: Durability,
     /// Whether a cluster that replaces this one restores its files. The client then gives up its
     /// cluster once that has lost its quorum to another, even if some members never respond again.
     pub cluster_has_saves: bool,
@@ -47,6 +45,19 @@ pub struct Environment {
     /// Replaces those that follow from `Config::op_timeout`.
     pub timeouts: Option<Timeouts>,
     pub kind: SessionKind,
+}
+
+/// Which calls wait until their change is replicated, if the client buffers changes at all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Durability {
+    /// Only fsync, for its own file, and the rename of a directory.
+    Buffered,
+    /// The calls with which programs publish a result: fsync, the close of a written file, rename
+    /// and link. They also wait for all earlier changes of names and attributes.
+    #[default]
+    Safe,
+    /// All changes of names and attributes too. Only the data of open files is buffered.
+    Durable,
 }
 
 /// Decides when the leader admits a session, and when it evicts it.

@@ -15,7 +15,7 @@ use dfs_proto::wire::namespace::{
 };
 use dfs_proto::wire::sessions::SessionReport;
 
-use crate::calls::write::stream_queue::StreamPiece;
+use crate::write_stream::StreamPiece;
 
 /// An application's request to the client.
 #[derive(Clone, Debug)]
@@ -87,8 +87,9 @@ pub enum Call {
     /// Completes when all earlier changes are committed, including buffered writes. If some data is
     /// lost meanwhile, the call still waits for the remaining commits and then fails.
     Flush,
-    /// fsync(2). Completes when all earlier changes to the file's data and attributes, and all
-    /// acknowledged changes to its directory entries, are committed.
+    /// fsync(2). Completes when all earlier changes to the file's data and attributes are
+    /// committed, and so are all acknowledged changes of names and attributes. With
+    /// [`Buffered`](crate::environment::Durability::Buffered), only those of this file count.
     Sync { ino: InodeId },
     /// Ends the session. The client cannot be used afterwards.
     EndSession,

@@ -19,9 +19,10 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{Address, NodeId};
 use dfs_proto::wire::message::Request;
+use dfs_proto::wire::namespace::Op;
 
 use crate::config::Config;
-use crate::environment::Environment;
+use crate::environment::{Durability, Environment};
 use crate::ids::{CallId, RequestId, TransferId};
 use crate::interface::{Counters, Output};
 use crate::jobs::Jobs;
@@ -157,6 +158,16 @@ impl Io {
 
     pub(crate) fn is_terminated(&self) -> bool {
         matches!(self.phase, Phase::Terminated(_))
+    }
+
+    /// Whether close, rename and link wait for replication. See [`Durability::Safe`].
+    pub(crate) fn is_safe(&self) -> bool {
+        self.environment.durability != Durability::Buffered
+    }
+
+    /// Whether the operation returns only once it is replicated, with all earlier journal entries.
+    pub(crate) fn publishes(&self, op: &Op) -> bool {
+        self.is_safe() && matches!(op, Op::Rename { .. } | Op::Link { .. })
     }
 
     /// Whether a test has injected this bug.

@@ -27,6 +27,7 @@ mod shortage;
 pub mod succession;
 pub mod timeouts;
 mod wait_state;
+mod write_stream;
 mod writeback;
 
 pub use self::blocking::error::Error;
@@ -34,13 +35,13 @@ pub use self::blocking::file::{File, OpenOptions};
 pub use self::blocking::file_system::FileSystem;
 pub use self::blocking::writer::Writer;
 pub use self::blocking::{Client, Options, ReadDir, Walk, WalkEntry};
-pub use self::calls::write::stream_queue::WriteStream;
 pub use self::config::{Config, Timing};
 pub use self::core::Core;
 pub use self::interface::Located;
 pub use self::interface::{Call, Counters, Event, Invalidation, Output, Reply};
 pub use self::jobs::{Job, JobResult};
 pub use self::metadata::revocations::SurvivingData;
+pub use self::write_stream::WriteStream;
 
 #[cfg(test)]
 mod tests;

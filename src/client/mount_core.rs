@@ -237,6 +237,12 @@ impl Core {
             || self.cluster.requests.journal.last_entry_of(ino).is_some()
     }
 
+    /// Whether a writer's close must [sync](Call::Sync) the file. Nobody can miss an unlinked one.
+    pub fn syncs_at_close(&self, ino: InodeId) -> bool {
+        let attributes = self.cluster.cache.delegations.cached_attributes(ino);
+        self.cluster.io.is_safe() && attributes.is_none_or(|it| it.links > 0)
+    }
+
     /// Whether the inode itself would be lost with this process.
     pub fn is_creation_unflushed(&self, ino: InodeId) -> bool {
         self.cluster.requests.journal.creates(ino)

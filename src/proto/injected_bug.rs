@@ -87,6 +87,8 @@ pub enum InjectedBug {
     CoveredOpenUnreported,
     /// A lock delegation is returned without publishing the shared locks granted under it.
     SharedLocksUnpublished,
+    /// A close, rename, link or fsync does not wait for earlier changes to other inodes.
+    EarlierChangesLeftBehind,
     /// A cached ACL stays valid when the inode's attributes are replaced.
     OldAclKept,
 

@@ -84,7 +84,9 @@ def started(command: list[str | Path], log: Path) -> Iterator[subprocess.Popen[b
         process.wait()
 
 
-def count_instructions(programs: Path, work: Path, workload: Workload, count: int) -> int:
+def count_instructions(
+    programs: Path, options: str, work: Path, workload: Workload, count: int
+) -> int:
     point, log = work / "mount", work / "mount.log"
     command: list[str | Path] = [
         "env",
@@ -99,7 +101,7 @@ def count_instructions(programs: Path, work: Path, workload: Workload, count: in
         "--supervised",
         work / "handover.sock",
         "-o",
-        "threads=0",
+        f"threads=0,{options}",
         point,
     ]
 
@@ -119,7 +121,7 @@ def count_instructions(programs: Path, work: Path, workload: Workload, count: in
     return int(total[1].replace(",", ""))
 
 
-def measure(programs: Path) -> list[float]:
+def measure(programs: Path, mount_options: str = "rw") -> list[float]:
     """Returns the instructions per operation of each workload."""
     with contextlib.ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -138,7 +140,9 @@ def measure(programs: Path) -> list[float]:
         counts = []
         for workload in WORKLOADS:
             most = MANY_CREATES if workload is create else MANY
-            few, many = (count_instructions(programs, work, workload, n) for n in (FEW, most))
+            few, many = (
+                count_instructions(programs, mount_options, work, workload, n) for n in (FEW, most)
+            )
             counts.append((many - few) / (most - FEW))
         return counts
 
@@ -147,9 +151,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("old", type=Path, nargs="?", help="release builds to compare with")
     parser.add_argument("new", type=Path, help="a directory with dfs, dfs-node and dfs-mount")
+    parser.add_argument("-o", dest="options", default="rw", help="options for the new mount")
     arguments = parser.parse_args()
 
-    new = measure(arguments.new.resolve())
+    new = measure(arguments.new.resolve(), arguments.options)
     old = measure(arguments.old.resolve()) if arguments.old else new
 
     print(f"{'thousands of instructions':26}{'old':>8}{'new':>8}{'ratio':>8}")

@@ -228,6 +228,7 @@ class Objects(unittest.TestCase):
             ("--set=nodeSelector.fast=true", "'fast': 'true'"),
             ("--set=mount.options=idmap", "max_replicas=2,idmap'"),
             ("--set=mount.compress=true", "max_replicas=2,compress'"),
+            ("--set=mount.buffered=true", "max_replicas=2,buffered'"),
             ("--set=mount.durable=true", "max_replicas=2,durable'"),
             ("--set=mount.options=null", "max_replicas=2'"),
         ]:

@@ -23,13 +23,12 @@ ROUNDS_MAX = MACHINES_MAX - 5
 class Scenario:
     engine: type[Engine]
     rounds: int
-    mount_options: str = ""
 
 
 SCENARIOS = {
     "spark": Scenario(Spark, 10),
-    "spark-v2": Scenario(SparkV2, 5, "durable"),
-    "delta": Scenario(Delta, 5, "durable"),
+    "spark-v2": Scenario(SparkV2, 5),
+    "delta": Scenario(Delta, 5),
     "postgres": Scenario(Postgres, 5),
 }
 NAMES = ["example", *SCENARIOS]
@@ -51,7 +50,7 @@ def play_rounds(name: str, cluster: Cluster) -> None:
     seeds = choose_seeds(scenario)
     engine = scenario.engine(cluster)
     command = f"tests/engines/run {name}"
-    if cluster.mount_options != scenario.mount_options:
+    if cluster.mount_options:
         command += f" -o {shlex.quote(cluster.mount_options)}"
 
     passed = []
@@ -73,12 +72,10 @@ def play_rounds(name: str, cluster: Cluster) -> None:
     print(f"{name}: {summary}")
 
 
-def run_scenario(name: str, mount_options: str | None) -> None:
+def run_scenario(name: str, mount_options: str) -> None:
     logs = TOP / "target/engines/logs" / name
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir(parents=True)
-    if mount_options is None:
-        mount_options = SCENARIOS[name].mount_options if name in SCENARIOS else ""
 
     cluster = Cluster(logs, mount_options)
     try:
@@ -97,7 +94,7 @@ def run_scenario(name: str, mount_options: str | None) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="tests/engines/run", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join(NAMES))
-    parser.add_argument("-o", dest="options", help="mount options, instead of the scenario's")
+    parser.add_argument("-o", dest="options", default="", help="mount options")
     parser.add_argument("--isolated", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if unknown := set(arguments.names) - set(NAMES):

@@ -9,6 +9,7 @@ use crate::run::faults::byzantine::run_byzantine_seed;
 use crate::run::panics::catch_panic;
 use crate::run::{run_drains, run_seed, run_with_data_nodes};
 use crate::scenarios::busy_directories::share_directories;
+use crate::scenarios::closed_files::lose_one_machine;
 use crate::scenarios::consistency::{
     increment_mapped_counters, replace_file_and_crash, tail_growing_file, unlink_open_logs,
     watch_changing_entry,
@@ -378,4 +379,10 @@ fn injected_removals_overlooked() {
 fn injected_permissions_buffered() {
     let run = |seed, bug| catch_panic(|| vanish_in_a_shared_tree(seed, Some(bug)));
     assert_caught(run, InjectedBug::PermissionsBuffered, 13, &["stale permissions"]);
+}
+
+#[test]
+fn injected_earlier_changes_left_behind() {
+    let run = |seed, bug| catch_panic(|| lose_one_machine(seed, Some(bug)));
+    assert_caught(run, InjectedBug::EarlierChangesLeftBehind, 0, &["an acknowledged name is lost"]);
 }

@@ -31,6 +31,11 @@ impl Mount {
         Self::with(&["--nodes", &cluster.addresses()])
     }
 
+    /// Like [`Self::new`], with `-o buffered`, so that closed files can be lost.
+    pub fn buffered(cluster: &Cluster) -> Self {
+        Self::with(&["--nodes", &cluster.addresses(), "-o", "buffered"])
+    }
+
     /// Mounts with these arguments (`--embedded`, `-o`, ...).
     pub fn with(arguments: &[&str]) -> Self {
         Self::in_namespaces(CloneFlags::empty(), arguments)

@@ -67,7 +67,9 @@ nodes:
 mount:
   # Store the data of all volumes compressed. Quotas still count it in full.
   compress: false
-  # Make closed files and changed names survive the loss of their machine. Use it on spot machines.
+  # Close and rename files faster. The last second of work is then lost with its machine.
+  buffered: false
+  # Make every change of a name or an attribute survive the loss of its machine.
   durable: false
   # Additional mount options, such as cache=1GiB, or idmap for pods with `hostUsers: false`.
   options: []

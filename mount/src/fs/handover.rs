@@ -79,6 +79,10 @@ impl Fs {
         self.translator.on_inodes_lost(&unflushed, &unflushed, |handle| {
             self.mappings.twins().is_open_for_writing(handle)
         });
+        let failing = handles.iter().filter(|open| open.fails_close).map(|open| open.ino);
+        failing
+            .chain(unflushed.iter().copied())
+            .for_each(|ino| self.fail_closes(ino, Status::SessionGone));
         self.kernel_cache.inherit(now, &handles);
         if predecessor == Predecessor::Dead {
             self.failed_writes.on_crash(handles.iter().map(|open| open.handle).max());

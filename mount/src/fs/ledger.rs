@@ -142,6 +142,9 @@ pub(crate) struct OpenHandle {
     pub is_fenced: bool,
     /// Whether its next fsync fails.
     pub has_error: bool,
+    pub fails_close: bool,
+    /// Whether it has created its file.
+    pub is_creator: bool,
 }
 
 /// The records, and the changes that the file still lacks.
@@ -235,7 +238,8 @@ impl Record {
                 let OpenMode { write, read, direct, .. } = open.mode.unwrap_or_default();
                 let OpenHandle { is_directory, is_cached, has_locked, holds_lock, .. } = open;
                 let flags = [is_directory, is_cached, write, read, direct, has_locked, holds_lock];
-                let flags = (0..).zip(flags.into_iter().chain([open.is_fenced, open.has_error]));
+                let more = [open.is_fenced, open.has_error, open.fails_close, open.is_creator];
+                let flags = (0..).zip(flags.into_iter().chain(more));
                 [1, open.ino.0, open.handle.0, flags.map(|(bit, set)| u64::from(set) << bit).sum()]
             }
             Record::Unflushed(ino) => [2, ino.0, ANYWHERE, 0],
@@ -272,6 +276,8 @@ impl Record {
                 holds_lock: flag(6),
                 is_fenced: flag(7),
                 has_error: flag(8),
+                fails_close: flag(9),
+                is_creator: flag(10),
             }),
             2 => Record::Unflushed(ino),
             3 => Record::Mark(Mark::Sync(ino)),
@@ -318,6 +324,8 @@ mod tests {
             holds_lock: false,
             is_fenced: true,
             has_error: false,
+            fails_close: false,
+            is_creator: false,
         };
         let loss = Record::Loss { scope: ANYWHERE, is_reported_outside: true };
         let link = Link { ino, entry: Entry::new(InodeId(5), b"a"), is_directory: false };
@@ -326,6 +334,8 @@ mod tests {
         for (words, expected) in [
             ([1, 7, 9, 0b1010_1110], Record::Handle(open)),
             ([1, 7, 9, 0b1_1010_1110], Record::Handle(OpenHandle { has_error: true, ..open })),
+            ([1, 7, 9, 0b10_1010_1110], Record::Handle(OpenHandle { fails_close: true, ..open })),
+            ([1, 7, 9, 0b100_1010_1110], Record::Handle(OpenHandle { is_creator: true, ..open })),
             ([2, 7, u64::MAX, 0], Record::Unflushed(ino)),
             ([3, 7, 0, 0], Record::Mark(Mark::Sync(ino))),
             ([6, 7, 5, 0xaf63_dc4c_8601_ec8c], Record::Link(link)),

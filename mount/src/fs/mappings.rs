@@ -30,7 +30,6 @@ impl Fs {
             now,
             has_lease: core.has_lease(now),
             queues_writebacks: kernel.queues_writebacks(),
-            is_durable: self.environment.is_durable,
             file: &|ino| file_facts(core, kernel, now, ino),
             is_direct_write: &|request| kernel.bypasses_pages(request),
             misses_dirty_pages: &|ino, bytes| {
@@ -150,6 +149,7 @@ fn file_facts(core: &Core, kernel: &KernelCache, now: Time, ino: InodeId) -> Fil
         is_pinned: core.is_write_pinned(ino),
         is_leased: kernel.is_version_known(now, ino),
         may_have_holes: core.may_have_holes(ino),
+        syncs_at_close: core.syncs_at_close(ino),
         has_pages: kernel.may_be_dirty(ino),
         cached_bytes: kernel.cached_bytes(ino),
         sizes: kernel.sizes(now, ino),

@@ -13,6 +13,7 @@
 
 mod abandon;
 mod call_owner;
+mod closes;
 mod driver;
 mod failed_writes;
 mod grant_state;
@@ -493,6 +494,7 @@ impl Fs {
         self.translator.on_inodes_lost(&files, &others, |handle| {
             self.mappings.twins().is_open_for_writing(handle)
         });
+        files.union(&others).for_each(|ino| self.fail_closes(*ino, Status::SessionGone));
         self.sessions_lost += 1;
         self.config.begin_session(&mut self.random);
         let config = self.config_with_members();

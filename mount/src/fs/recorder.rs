@@ -54,7 +54,7 @@ impl Recorder {
                 self.by_token.insert(token, Key::Inode(ino));
                 self.flushes.extend(directory.then_some(token));
             }
-            Request::Write { ino, sync: true, .. } => {
+            Request::Write { ino, sync: true, .. } | Request::Flush { ino, .. } => {
                 self.by_token.insert(token, Key::Inode(ino));
             }
             _ => {}

@@ -27,6 +27,7 @@ impl Fs {
         self.probe_data_version(now, &request);
         self.track_kernel_cache(now, token, context, &request);
         self.track_writes_and_locks(token, context, &mut request);
+        self.track_changes(&request);
         self.track_pages(now, token, context, &request);
         self.recorder.iter_mut().for_each(|recorder| recorder.on_request(token, &request));
 
@@ -164,10 +165,7 @@ impl Fs {
     pub(super) fn translate(&mut self, now: Time, pending: Pending) {
         let Pending { token, context, request, interrupted, .. } = pending;
         match request {
-            Request::Flush { ino, handle, key }
-                if self.environment.is_durable
-                    && self.mappings.twins().is_open_for_writing(handle) =>
-            {
+            Request::Flush { ino, handle, key } if self.must_sync(ino, handle) => {
                 self.translator.sync_and_close(Token(token), ino, handle, key)
             }
             _ => {

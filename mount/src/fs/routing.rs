@@ -226,10 +226,7 @@ impl Fs {
 
         for (ino, status) in self.core.take_lost_inodes() {
             self.translator.losses.record(ino, status);
-            if self.environment.is_durable {
-                let is_writable = |handle| self.mappings.twins().is_open_for_writing(handle);
-                self.translator.fail_closes(ino, status, is_writable);
-            }
+            self.fail_closes(ino, status);
         }
     }
 

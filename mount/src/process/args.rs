@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, Parser};
 use dfs_client::driver;
-use dfs_client::environment::Placement;
+use dfs_client::environment::{Durability, Placement};
 use dfs_client::timeouts::Timeouts;
 use dfs_proto::limits;
 use dfs_proto::types::{Address, Name};
@@ -86,9 +86,13 @@ struct RawArgs {
     /// Store the data that this mount writes compressed (LZ4). Any mount can read it
     #[arg(long, overrides_with = "compress")]
     compress: bool,
-    /// Return from closing a written file, and from changing a name, only once that is replicated,
-    /// as on NFS. Finished work then survives the loss of this machine
-    #[arg(long, overrides_with = "durable")]
+    /// Let close, rename and link return before they are replicated. That is faster for scratch
+    /// work, but the last second of it is lost with this machine
+    #[arg(long, overrides_with_all = ["buffered", "durable"])]
+    buffered: bool,
+    /// Let every change of a name or an attribute wait until it is replicated, not only rename and
+    /// link. If this machine vanishes, it then blocks no directory
+    #[arg(long, overrides_with_all = ["buffered", "durable"])]
     durable: bool,
     /// Bypass the kernel's caches, so that reads are exact even while another machine resizes the
     /// file. Small reads and stat are slower, and shared mappings need Linux 6.6
@@ -218,6 +222,7 @@ const LONG_OPTIONS: [&str; 13] = [
 
 /// Likewise, for those without a value.
 const SWITCHES: &[&str] = &[
+    "buffered",
     "durable",
     "insecure",
     "keep_submounts",
@@ -306,7 +311,7 @@ pub struct Args {
     pub max_replicas: Option<u8>,
     pub keep_submounts: bool,
     pub compress: bool,
-    pub durable: bool,
+    pub durability: Durability,
     pub nocache: bool,
     pub noacl: bool,
     pub nopoll: bool,
@@ -386,6 +391,12 @@ pub fn parse(
         .or_else(|| options.secret_file.clone())
         .or_else(|| secret_for(nodes, environment("DFS_SECRET_FILE")?.into()))
         .filter(|_| !raw.insecure);
+    let durability = match (raw.durable, raw.buffered) {
+        (true, _) => Durability::Durable,
+        // Embedded nodes end with the mount, so waiting for them would gain nothing.
+        (_, is_buffered) if is_buffered || raw.embedded.is_some() => Durability::Buffered,
+        _ => Durability::Safe,
+    };
     let default = || driver::default_threads(environment(driver::THREADS_VARIABLE));
     let RawArgs { foreground, insecure, wait, log, log_format, log_file, .. } = raw;
     Ok(Args {
@@ -405,7 +416,7 @@ pub fn parse(
         max_replicas: raw.max_replicas,
         keep_submounts: raw.keep_submounts,
         compress: raw.compress,
-        durable: raw.durable,
+        durability,
         nocache: raw.nocache,
         noacl: raw.noacl,
         nopoll: raw.nopoll,
@@ -608,6 +619,24 @@ mod tests {
         }
         for count in ["0", "9", "many"] {
             assert!(is_usage_error(&format!("dfs-mount -o max_replicas={count} /mnt")));
+        }
+    }
+
+    #[test]
+    fn durability_is_safe_unless_chosen_or_embedded() {
+        for (options, expected) in [
+            ("-o rw", Durability::Safe),
+            ("-o buffered", Durability::Buffered),
+            ("--embedded=3", Durability::Buffered),
+            ("--embedded=3 --durable", Durability::Durable),
+            ("-o buffered,durable", Durability::Durable),
+            ("-o durable,buffered", Durability::Buffered),
+        ] {
+            assert_eq!(
+                parsed(&format!("dfs-mount {options} /mnt")).unwrap().durability,
+                expected,
+                "{options}"
+            );
         }
     }
 

@@ -423,7 +423,7 @@ fn new_fs(args: &Args, nodes: &[Address], cluster: ClusterId) -> Result<Fs, Stri
         hosts,
         is_read_only: options.read_only,
         compresses: args.compress,
-        is_durable: args.durable,
+        durability: args.durability,
         cluster_has_saves: false,
         inspects: false,
         rechecks_lookups: false,

@@ -19,7 +19,7 @@ const SERVING: [&str; 9] = [
     "revoke_after",
     "threads",
 ];
-const WRITING: [&str; 4] = ["compress", "durable", "max_replicas", "placement"];
+const WRITING: [&str; 5] = ["buffered", "compress", "durable", "max_replicas", "placement"];
 
 pub(super) fn warnings(matches: &ArgMatches, options: &MountOptions) -> Vec<String> {
     let mut unused = UnusedOptions::new(matches);

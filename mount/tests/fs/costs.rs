@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dfs_client::Config;
+use dfs_client::environment::{Durability, Environment};
 use dfs_mount::fs::requests::{Context, Handle, OpenMode, Reply, Request, WriteKind};
 use dfs_proto::types::{ByteRange, InodeId, ROOT, SessionId, Timestamp};
 use dfs_proto::wire::namespace::{NewKind, RenameMode, SetAttributes, SetTime};
@@ -40,13 +41,15 @@ struct Mounts {
 }
 
 impl Mounts {
-    fn new() -> Self {
+    fn new(durability: Durability) -> Self {
         let config = |session| {
             let nodes = vec!["node:1".parse().expect("a valid address")];
             Config { caches: true, writeback: true, ..Config::new(nodes, SessionId(session)) }
         };
         let mut mounts =
             Mounts { world: World::new(vec![config(42), config(43)], 7), directory: ROOT };
+        mounts.world.mounts[0]
+            .set_environment(Environment { durability, ..Environment::default() });
         mounts.wait();
         mounts.directory = match mounts.call(0, mkdir("directory")) {
             Reply::Entry(attributes) => attributes.ino,
@@ -173,10 +176,17 @@ fn expect(what: &str, cost: Cost, wake_ups: u64, allocations: usize, bytes: usiz
     );
 }
 
+#[test]
+fn cost_of_a_safe_close_stays_within_limits() {
+    let mut mounts = Mounts::new(Durability::Safe);
+    let [now, _] = mounts.costs(|mounts, at| mounts.create_file(&format!("a{at}"), SMALL));
+    expect("create, write, close", now, 215, 62, 10_000);
+}
+
 /// The limits are measured values, plus a small margin for other versions of the standard library.
 #[test]
 fn operation_costs_stay_within_limits() {
-    let mut mounts = Mounts::new();
+    let mut mounts = Mounts::new(Durability::Buffered);
     let parent = mounts.directory;
 
     let [now, later] = mounts.costs(|mounts, at| mounts.create_file(&format!("a{at}"), SMALL));

@@ -238,3 +238,35 @@ fn directories_above_an_inherited_working_directory_report_each_loss() {
         assert!(!create_fails(world, ROOT));
     }
 }
+
+#[test]
+fn close_reports_a_loss_after_a_crash() {
+    for (is_writable, is_lost_earlier) in [(true, true), (false, true), (false, false)] {
+        let world = &mut caching_world(1);
+        let parent = make(world, ROOT, "d", NewKind::Directory);
+        make(world, parent, "first", NewKind::Directory);
+        let mode = OpenMode { write: is_writable, read: !is_writable, ..OpenMode::default() };
+        let name = "empty".into();
+        let create = Request::Create { parent, name, permissions: 0o644, umask: 0, mode };
+        let Reply::Created(handle, new) = world.call(create) else { panic!("no file") };
+        if is_lost_earlier {
+            world.lose_session();
+            world.run_for(Duration::from_secs(1));
+        }
+
+        world.crash();
+        let closed = world.call(Request::Flush { ino: new.ino, handle, key: 1 });
+        assert_ne!(closed, Reply::Done, "{is_writable}, {is_lost_earlier}");
+    }
+}
+
+#[test]
+fn crash_right_after_a_close_does_not_fail_the_file() {
+    let world = &mut caching_world(1);
+    let (handle, Attributes { ino, .. }) = world.create("f");
+    world.write(ino, handle, 0, b"data", WriteKind::At);
+    assert_eq!(world.call(Request::Flush { ino, handle, key: 1 }), Reply::Done);
+
+    world.crash();
+    assert!(!read_fails(world, ino));
+}

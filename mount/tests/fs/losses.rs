@@ -1,6 +1,5 @@
 //! Tests which calls report lost changes.
 
-use dfs_client::environment::Environment;
 use dfs_proto::wire::namespace::RenameMode;
 
 use super::*;
@@ -220,11 +219,9 @@ fn calls_that_discover_the_loss_are_the_ones_that_report_it() {
 }
 
 #[test]
-fn durable_close_fails_only_for_descriptors_that_were_open_at_the_loss() {
+fn close_fails_only_for_descriptors_that_were_open_at_the_loss() {
     for lose in [World::lose_session, fail_commit] {
         let world = &mut caching_world(1);
-        let durable = Environment { is_durable: true, ..Environment::default() };
-        world.mounts[0].set_environment(durable);
         let (old, Attributes { ino, .. }) = world.create("f");
         world.write(ino, old, 0, b"lost", WriteKind::At);
         lose(world);
@@ -268,6 +265,9 @@ fn fsync_error_follows_links_until_a_directory_has_reported_it() {
         assert!(matches!(reply, Reply::Entry(_)), "{reply:?}");
     };
 
+    // Its writer has yet to close it, so the first attempt fails.
+    let first = world.call(Request::Link { ino, parent: a, name: "f".into() });
+    assert_eq!(first, Reply::Error(Status::SessionGone));
     link(world, a);
     link(world, b);
     assert_eq!([b, b].map(|ino| sync_fails(world, ino)), [true, false]);

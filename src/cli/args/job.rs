@@ -54,7 +54,10 @@ pub(crate) struct Start {
     /// Store the data compressed (LZ4), as with `dfs-mount -o compress`
     #[arg(long)]
     pub compress: bool,
-    /// Make closed files and changed names survive a host's loss, as with `dfs-mount -o durable`
+    /// Close and rename files faster, at the risk of losing them, as with `dfs-mount -o buffered`
+    #[arg(long, conflicts_with = "durable")]
+    pub buffered: bool,
+    /// Make every change of a name survive a host's loss, as with `dfs-mount -o durable`
     #[arg(long)]
     pub durable: bool,
     /// Options for every mount, as for `dfs-mount -o`, such as cache=1GiB
@@ -132,7 +135,7 @@ impl Start {
     /// check the values themselves.
     pub(crate) fn check_options(&self, directory: &Path) -> Result<(), Failure> {
         if self.no_mount && !self.mount_arguments().is_empty() {
-            warn("-o, --compress and --durable have no effect with --no-mount".into());
+            warn("-o, --compress, --buffered and --durable have no effect with --no-mount".into());
         }
         let point = (!self.no_mount).then_some(directory);
         let check = |flag: &str, option: &str, refusal: fn(&str) -> Option<String>| {
@@ -168,7 +171,11 @@ impl Start {
     /// Returns the arguments of `dfs-mount` that are the same on all hosts.
     pub(crate) fn mount_arguments(&self) -> Vec<String> {
         let options = self.mount_options.iter().map(|list| format!("-o={list}"));
-        let switches = [(self.compress, "--compress"), (self.durable, "--durable")];
+        let switches = [
+            (self.compress, "--compress"),
+            (self.buffered, "--buffered"),
+            (self.durable, "--durable"),
+        ];
         let given = switches.into_iter().filter(|(is_given, _)| *is_given);
         options.chain(given.map(|(_, switch)| switch.into())).collect()
     }

@@ -16,7 +16,7 @@ const LIMITS: [(Version, &str); 9] = [
     ((6, 4), "a change in a shared directory can wait 1 s (fixed in updates of 6.1)"),
     ((6, 6), "shared mappings fail with O_APPEND, O_DIRECT or -o nocache"),
     ((6, 12), "-o idmap is ignored"),
-    ((6, 16), "-o durable needs msync for stores into a mapping after the last close"),
+    ((6, 16), "stores into a mapping after the last close are safe only after msync"),
     ((6, 16), "changes are slower in directories that several mounts use"),
 ];
 

@@ -291,7 +291,7 @@ impl<'a> TreeBuilder<'a> {
                     } else if length as u64 == entries[index].metadata.size {
                         // A single write needs no ordering, which takes time for each stream.
                         let at = WriteAt::Offset(offset);
-                        Call::Write { ino, at, bytes, kill_privileges: false }.into()
+                        Call::Write { ino, at, bytes, kill_privileges: false }
                     } else {
                         Call::WritePiece(streams[index].piece(ino, offset, bytes))
                     };

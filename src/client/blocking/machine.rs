@@ -36,7 +36,7 @@ pub(super) enum FileUse {
 
 impl FileUse {
     pub(super) fn with(self, call: Call) -> Request {
-        Request { call: call.into(), file: self }
+        Request { call, file: self }
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn new(call: Call) -> Self {
-        Request { call: call.into(), file: FileUse::None }
+        Request { call, file: FileUse::None }
     }
 }
 

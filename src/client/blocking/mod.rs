@@ -55,10 +55,10 @@ use self::error::{Error, StreamError, context, failure, no_entropy};
 use self::lookup::{path_components, requires_directory};
 use self::machine::{FileUse, Input, Permit, Request};
 pub use self::read_dir::{ReadDir, Walk, WalkEntry};
-use crate::calls::write::stream_queue::WriteStream;
 use crate::config::Config;
 use crate::driver;
 use crate::interface::{Call, Located, Reply};
+use crate::write_stream::WriteStream;
 
 /// Default permission bits of a new file, before the umask is applied.
 pub const NEW_FILE_MODE: u16 = 0o644;

@@ -55,7 +55,7 @@ use self::data_path::{DataPath, Finished};
 use self::range::RangeWork;
 use self::read::extents::ExtentMap;
 use self::read::prefetch::{prefetch_listings, prefetch_xattrs};
-use self::table::{CallTable, Changed, Resume, Submitted, Work, reply_of};
+use self::table::{CallTable, Changed, FlushScope, Resume, Submitted, Work, reply_of};
 use self::write::machine::{Failure, WritePurpose};
 use self::write::page_merges::MergeStep;
 use crate::chunks::{Chunks, Transfer};
@@ -643,6 +643,10 @@ impl Calls {
             }
             Work::Compaction(job) => {
                 compaction = Some((job.read.map.ino, job.slot, job.waiting_call, Attempt::Declined))
+            }
+            Work::Flush(FlushScope::Entry(change)) if result.is_err() && cluster.io.is_ready() => {
+                self.data.writeback.stop_waiting(id);
+                self.on_entry_abandoned(cluster, &change);
             }
             Work::Flush(_) | Work::Deferred(..) | Work::PipelinedRename(_) => {
                 self.data.writeback.stop_waiting(id)

@@ -12,7 +12,7 @@ use dfs_proto::wire::namespace::{NewKind, Op, OpReply};
 
 use super::Calls;
 use super::journal::local::{WaitReason, directories_to_return};
-use super::table::{Resume, Submitted};
+use super::table::{LocalChange, Resume, Submitted};
 use crate::cluster::Cluster;
 use crate::delegation_policy::DirectoryEvent;
 use crate::ids::CallId;
@@ -23,8 +23,8 @@ use crate::writeback::{JOURNAL, WaitPurpose};
 enum Route {
     /// It has run locally. The second field is the inode whose change was predicted.
     Done(Result<OpReply, Status>, Option<InodeId>),
-    /// It has renamed a directory locally, and must wait until the cluster has that too.
-    FlushRename,
+    /// Like `Done`, for a rename or link that must wait until the cluster has it too.
+    Flush(LocalChange, Option<InodeId>),
     Leader,
     /// It waits for a delegation to be granted or returned.
     AwaitDelegation,
@@ -69,8 +69,13 @@ impl Calls {
     /// Returns `None` if the session's delegations do not suffice.
     fn try_locally(&mut self, cluster: &mut Cluster, id: CallId, op: &Op) -> Option<Route> {
         let predicted = cluster.predicted_change(op);
+        let newest = cluster.requests.journal.newest();
         Some(match self.data.run_locally(cluster, op) {
-            Ok(_) if self.directory_renames.contains_key(&id) => Route::FlushRename,
+            Ok(replied) if cluster.io.publishes(op) || self.directory_renames.contains_key(&id) => {
+                let inos =
+                    cluster.requests.journal.changes_after(newest).flatten().copied().collect();
+                Route::Flush(LocalChange { op: op.clone(), replied, inos }, predicted)
+            }
             Ok(replied) => Route::Done(Ok(replied), predicted),
             Err(WaitReason::Refused(status)) => {
                 self.directory_renames.remove(&id);
@@ -101,8 +106,10 @@ impl Calls {
         }
 
         let directories = directories_to_return(cluster, op);
+        // A call that waits for the cluster anyway gains only if it can keep a directory.
+        let may_gain = !cluster.io.publishes(op) || !directories.is_empty();
         if cluster.regain_directory(op)
-            || self.request_delegations(cluster, id, op, !directories.is_empty())
+            || may_gain && self.request_delegations(cluster, id, op, !directories.is_empty())
         {
             cluster.acquisitions.add_waiting(id, op);
             return Some(Route::AwaitDelegation);
@@ -122,7 +129,10 @@ impl Calls {
                 cluster.complete_call(new.token, result.map(Reply::Op));
                 predicted.into_iter().for_each(|ino| cluster.on_changed_as_predicted(ino));
             }
-            Route::FlushRename => self.flush_rename(cluster, new.id, new.token),
+            Route::Flush(change, predicted) => {
+                self.flush_entry(cluster, new.id, new.token, change);
+                predicted.into_iter().for_each(|ino| cluster.on_changed_as_predicted(ino));
+            }
             Route::Leader => self.begin_remote(cluster, new),
             Route::AwaitDelegation => self.postpone(cluster, new),
             Route::AwaitTree(files) => {

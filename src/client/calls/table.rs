@@ -9,7 +9,7 @@ use dfs_proto::status::Status;
 use dfs_proto::time::Time;
 use dfs_proto::types::{InodeId, UploadId};
 use dfs_proto::wire::message::{Response, StatusReport};
-use dfs_proto::wire::namespace::{ChunkClaim, Op, QueryReply};
+use dfs_proto::wire::namespace::{ChunkClaim, Op, OpReply, QueryReply};
 
 use super::range::RangeWork;
 use super::read::extents::ExtentMap;
@@ -60,12 +60,19 @@ pub(crate) enum Work {
 }
 
 /// What a flush waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FlushScope {
     File,
     Session,
-    /// The journal entry of the call itself, which has renamed a directory.
-    Rename,
+    /// The journal entry of the call itself.
+    Entry(Box<LocalChange>),
+}
+
+/// A rename or link that has run locally.
+pub(crate) struct LocalChange {
+    pub(crate) op: Op,
+    pub(crate) replied: OpReply,
+    /// The inodes that it has changed.
+    pub(crate) inos: Vec<InodeId>,
 }
 
 /// How a deferred call continues.

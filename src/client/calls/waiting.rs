@@ -8,6 +8,9 @@
 //!   reservation, quota credit, or requested delegations. A rename or link of a new file may wait
 //!   for the upload of its data. A link, rename or unlink may wait until the kernel has dropped its
 //!   files, if a directory's delegation covers them. Calls time out without progress.
+//! - A close, rename or link waits for the whole journal, and the last two hold the kernel's locks
+//!   on their directories meanwhile. So does a writeback of mapped pages that may follow the last
+//!   close.
 //! - A create may wait for its directory's default ACL.
 //! - While memory mappings are being written, a write to a delegated file may also wait for calls
 //!   of this session that change only that file. It must not wait for directory changes or
@@ -18,7 +21,8 @@
 //!   inodes, for one of 1,024 request numbers, and for its reply. It times out, unless the journal
 //!   or [a recall](super::recall_progress) makes progress, or the leader asks it to wait.
 //! - Reads, writes and commits may wait for [jobs](crate::jobs) such as hashing. Jobs never wait.
-//! - A journal batch waits only for the previous batch.
+//! - A journal batch waits only for the previous batch. If that has got no delegation on an inode
+//!   that it created, its reply waits for the kernel's invalidation, whose waits are bounded.
 //! - A commit may wait for its chunks, for the batch that creates the file or sets its attributes,
 //!   for a compaction if that part of the file has too many extents, and for the limit of 256
 //!   concurrent commits. It is retried until the session ends.
@@ -43,16 +47,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::posix::xattr::{DEFAULT_ACL, XattrName};
 use dfs_proto::status::Status;
 use dfs_proto::types::InodeId;
-use dfs_proto::wire::namespace::{OpReply, Query};
+use dfs_proto::wire::namespace::Query;
 
 use super::Calls;
-use super::table::{Changed, FlushScope, Resume, Running, StagedChunk, Submitted, Work};
+use super::table::{
+    Changed, FlushScope, LocalChange, Resume, Running, StagedChunk, Submitted, Work,
+};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller, Token};
-use crate::interface::{Call, Reply};
+use crate::interface::{Call, Invalidation, Reply};
 use crate::io::Timer;
 use crate::requests::RequestPurpose;
 use crate::writeback::dirty::CommitScope;
@@ -266,7 +273,11 @@ impl Calls {
         let (mut files, last_entry) = match file {
             Some(ino) => {
                 let bytes = dirty.newest_write(ino).map(|last| (ino, last));
-                (bytes.into_iter().collect(), journal.last_entry_of(ino))
+                let is_safe = cluster.io.is_safe()
+                    && !cluster.io.has_injected_bug(InjectedBug::EarlierChangesLeftBehind);
+                let entry =
+                    if is_safe { journal.last_change() } else { journal.last_entry_of(ino) };
+                (bytes.into_iter().collect(), entry)
             }
             None => (dirty.newest_writes(), journal.last_entry()),
         };
@@ -278,26 +289,46 @@ impl Calls {
         self.end_flush(cluster, id);
     }
 
-    /// Completes a local rename once the cluster has applied it.
-    pub(super) fn flush_rename(&mut self, cluster: &mut Cluster, id: CallId, token: Token) {
-        let entry = cluster.requests.journal.last_entry().map(|last| (JOURNAL, last));
-        let work = Work::Flush(FlushScope::Rename);
+    /// Completes a local rename or link once the cluster has applied it.
+    pub(super) fn flush_entry(
+        &mut self,
+        cluster: &mut Cluster,
+        id: CallId,
+        token: Token,
+        change: LocalChange,
+    ) {
+        let entry = cluster.requests.journal.last_change().map(|last| (JOURNAL, last));
+        let work = Work::Flush(FlushScope::Entry(change.into()));
         self.data.register_call(cluster, Caller::application(id, token), work);
         self.await_files(cluster, id, entry.into_iter().collect(), WaitPurpose::Rename);
         self.end_flush(cluster, id);
     }
 
+    /// Called when a call fails although it has changed names locally. The kernel assumes that it
+    /// has not, and no recall would correct that.
+    pub(super) fn on_entry_abandoned(&self, cluster: &mut Cluster, change: &LocalChange) {
+        for entry in change.op.footprint().names() {
+            let (directory, name) = (entry.directory, entry.name.clone().into_owned());
+            cluster.invalidate(None, Invalidation::Name { directory, name });
+        }
+        for &ino in &change.inos {
+            cluster.invalidate(None, Invalidation::Inode { ino });
+        }
+    }
+
     /// Completes a flush if it has nothing left to wait for.
     pub(super) fn end_flush(&mut self, cluster: &mut Cluster, id: CallId) {
-        if let Some(&mut Running { work: Work::Flush(scope), .. }) = self.data.table.get_mut(id)
-            && !self.data.table.awaits_calls(id)
+        if !self.data.table.awaits_calls(id)
             && !self.data.writeback.waits.is_waiting(id)
+            && let Some(Running { work: Work::Flush(scope), .. }) = self.data.table.get_mut(id)
         {
             let mut result = self.data.writeback.flush_result(id);
             match scope {
                 FlushScope::File => {}
                 FlushScope::Session => cluster.on_synced(),
-                FlushScope::Rename => result = Ok(Reply::Op(OpReply::Done)),
+                FlushScope::Entry(change) => {
+                    result = result.map(|_| Reply::Op(change.replied.clone()))
+                }
             }
             self.finish(cluster, id, result);
         }

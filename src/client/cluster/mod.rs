@@ -23,6 +23,7 @@ use dfs_proto::wire::patience::Freshness;
 use dfs_proto::wire::pipelining::SentCommit;
 
 use crate::delegation_policy::{DelegationPolicy, DirectoryEvent};
+use crate::environment::Durability;
 use crate::ids::{CallId, Token};
 use crate::interface::{Event, Output, Reply};
 use crate::io::Io;
@@ -115,7 +116,7 @@ impl Cluster {
 
     /// Whether the session may change names and attributes locally.
     pub(crate) fn journals_changes(&self) -> bool {
-        self.io.config.writeback && !self.io.environment.is_durable
+        self.io.config.writeback && self.io.environment.durability != Durability::Durable
     }
 
     /// Reports that a buffered change to these inodes was lost, while the session continues.

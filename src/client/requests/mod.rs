@@ -315,7 +315,10 @@ impl Requests {
         purpose: RequestPurpose,
     ) {
         let deadline = io.now + io.timeouts.for_op(&op);
-        let after_entry = self.journal.last_before_op(&op, write_set.as_ref());
+        let mut after_entry = self.journal.last_before_op(&op, write_set.as_ref());
+        if io.publishes(&op) && !io.has_injected_bug(InjectedBug::EarlierChangesLeftBehind) {
+            after_entry = after_entry.max(self.journal.last_change());
+        }
         let follows_batch = after_entry.is_some() && self.may_follow_batch(&op);
         let pending = Pending::new(Body::Op(op), Target::Leader, purpose, deadline);
         self.start(io, Pending { write_set, follows_batch, after_commit, ..pending }, after_entry);

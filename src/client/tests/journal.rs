@@ -8,6 +8,7 @@ use super::metadata::{name, rename, stat};
 use super::writeback::committed_by;
 use super::*;
 use crate::cluster::Cluster;
+use crate::environment::{Durability, Environment};
 use crate::ids::{CallId, InvalidationId};
 use crate::io::{Io, Phase};
 use crate::metadata::delegations::Retention;
@@ -17,9 +18,12 @@ fn put(world: &mut World, ino: InodeId, bytes: impl AsRef<[u8]>) {
     world.call(write_to(ino, WriteAt::Offset(0), bytes)).unwrap();
 }
 
-/// A client with one delegated directory.
+/// A client with one delegated directory, whose renames do not wait.
 fn with_delegated_directory() -> (World, InodeId) {
     let mut world = World::with_writeback();
+    world
+        .core
+        .set_environment(Environment { durability: Durability::Buffered, ..Default::default() });
     let directory = world.create_delegated(DIRECTORY, "own", NewKind::Directory);
     (world, directory)
 }

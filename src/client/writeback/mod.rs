@@ -3,8 +3,8 @@
 //!
 //! Committing every write(2) would make small writes slow, so a session with a write delegation
 //! buffers them, like a local page cache. It holds that delegation on files it creates, and
-//! requests it for files it writes repeatedly. The cost is that the last second of writes is lost
-//! if the client crashes.
+//! requests it for files it writes repeatedly. The cost is that the last second of writes to open
+//! files is lost if the client crashes.
 //!
 //! A write is buffered if the delegation's lease is valid, cluster space is reserved and memory is
 //! available. If only memory is lacking and a commit of the file is in flight, the write waits for
@@ -15,9 +15,9 @@
 //! `mtime` does not change at commit. The timestamp is never earlier than the file's last change,
 //! and is later than anything this session has changed or seen.
 //!
-//! Dirty data is committed after one second, on `fsync`, on a recall, and at the end of the
-//! session. Whole slots (1 MiB sections of a file) are uploaded as soon as there are four, and a
-//! sequential writer's are committed sixteen at a time. Other operations that change, rename or
+//! Dirty data is committed after one second, on `fsync` or `close`, on a recall, and at the end of
+//! the session. Whole slots (1 MiB sections of a file) are uploaded as soon as there are four, and
+//! a sequential writer's are committed sixteen at a time. Other operations that change, rename or
 //! link a file wait until it is clean. Each file has at most one commit in flight, which keeps its
 //! writes in order, but the next slots of a sequential writer are uploaded meanwhile. The last
 //! commit of an idle file also returns its delegation.
@@ -56,6 +56,7 @@ use self::unlinked::{Dropped, Unlinked};
 pub(crate) use self::waits::WaitPurpose;
 use self::waits::Waits;
 use crate::cluster::Cluster;
+use crate::environment::Durability;
 use crate::ids::CallId;
 use crate::interface::{Call, Invalidation, Reply};
 use crate::io::Timer;
@@ -119,7 +120,7 @@ pub(crate) struct Writeback {
     dropped: Dropped,
     /// Files that lost buffered data, until a `Sync` call reports the loss.
     lost: BTreeMap<InodeId, Status>,
-    /// Flushes of all files that will fail on completion, because buffered data was lost meanwhile.
+    /// Flushes that will fail on completion, because a buffered change was lost meanwhile.
     failed_flushes: BTreeMap<CallId, Status>,
 }
 
@@ -750,6 +751,11 @@ impl Writeback {
         others
     }
 
+    /// Called when the cluster has refused a journal entry, which may be that of a waiting rename.
+    pub(crate) fn on_entry_lost(&mut self, status: Status) {
+        self.failed_flushes.extend(self.waits.renames_behind(JOURNAL).map(|call| (call, status)));
+    }
+
     /// The result of a flush that has nothing left to wait for.
     pub(crate) fn flush_result(&self, call: CallId) -> Result<Reply, Status> {
         self.failed_flushes.get(&call).map_or(Ok(Reply::Done), |status| Err(*status))
@@ -848,18 +854,27 @@ impl Writeback {
             self.note_unlinked(&[ino]);
             return false;
         }
-        if cluster.io.environment.is_durable {
+        if cluster.io.environment.durability == Durability::Durable {
             return cluster.has_write_delegation(ino) && !cluster.open_inodes.is_open(ino);
         }
         cluster.policy.returns_on_close(cluster.now()) && self.is_new_and_closed(cluster, ino)
     }
 
-    /// Whether the file is dirty, has no committed data yet, and has been closed. Only files that
-    /// were opened with a request to the leader count as closed.
+    /// Whether this session has created and closed the file, and others would have to wait for it.
+    /// Only files that were opened with a request to the leader count as closed.
     pub(crate) fn is_new_and_closed(&self, cluster: &Cluster, ino: InodeId) -> bool {
-        let attrs = cluster.cache.delegations.cached_attributes(ino);
-        let is_new = attrs.is_some_and(|attrs| attrs.data_version == 0);
-        is_new && self.dirty.is_dirty(ino) && cluster.open_inodes.is_closed(ino)
+        let delegations = &cluster.cache.delegations;
+        let is_new = match cluster.io.is_safe() {
+            // The close has committed the file.
+            true => delegations.holds_write(ino) && !delegations.is_acquired(ino),
+            false => {
+                self.dirty.is_dirty(ino)
+                    && delegations
+                        .cached_attributes(ino)
+                        .is_some_and(|attrs| attrs.data_version == 0)
+            }
+        };
+        is_new && cluster.open_inodes.is_closed(ino)
     }
 
     /// Handles the open of a file that may have been unlinked since its lookup. Fails with `Stale`

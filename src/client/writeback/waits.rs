@@ -132,6 +132,11 @@ impl Waits {
         self.calls_waiting_for(ino).filter(reads).collect()
     }
 
+    /// The renames and links that wait for the file.
+    pub(crate) fn renames_behind(&self, ino: InodeId) -> impl Iterator<Item = CallId> {
+        self.calls_waiting_for(ino).filter(|call| self.calls[call].purpose == WaitPurpose::Rename)
+    }
+
     /// Whether new writes to the file must be delayed because a call waits for it.
     pub(crate) fn blocks_writes(&self, ino: InodeId) -> bool {
         self.calls_waiting_for(ino)

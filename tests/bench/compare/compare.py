@@ -28,7 +28,7 @@ TOP = HERE.parents[2]
 # A row that seems worse runs up to this often on both builds.
 RUNS_MAX = 5
 ROW_SECONDS_MAX = 900
-OTHER_COLUMNS = ["durable", *PEERS]
+OTHER_COLUMNS = ["buffered", "durable", *PEERS]
 
 # The samples of one row, by column.
 Columns = dict[str, list[Sample]]
@@ -41,6 +41,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--list", action="store_true", help="only print the names of the rows")
     add("--new", type=Path, metavar="DIR", help="its programs; by default builds this checkout")
     add("--old", type=Path, metavar="DIR", help="its programs; by default builds the last release")
+    add("-o", "--options", default="rw", help="mount options for the new programs")
     add("--also", action="append", default=[], choices=OTHER_COLUMNS, help="add a column")
     add("--tables", action="store_true", help="print the manual's tables, instead of comparing")
     add("--runs", type=int, default=1, help="run each row at least this often")
@@ -109,7 +110,9 @@ class Runner:
     def sample(self, row: str, column: str, number: int) -> Sample:
         programs = self.args.old if column == "old" else self.args.new
         logs = self.args.logs and self.args.logs.absolute() / row / f"{column}-{number}"
-        arguments = [str(HERE / "row.py"), row, column, str(programs.absolute()), str(logs or "")]
+        options = {"new": self.args.options, "buffered": "buffered", "durable": "durable"}
+        arguments = [str(HERE / "row.py"), row, column, str(programs.absolute())]
+        arguments += [options.get(column, "rw"), str(logs or "")]
 
         # The caller's settings for dfs, git or pip must not reach the programs.
         kept = ["PATH", "PYTHONPATH", "RUST_LOG"]

@@ -18,14 +18,13 @@ def stop(_number: int, _frame: object) -> None:
 
 
 def main() -> None:
-    row, column, programs, logs = sys.argv[1:]
+    row, column, programs, options, logs = sys.argv[1:]
     name, situation = row.split("/")
     signal.signal(signal.SIGTERM, stop)
     # Process 1 has ignored that signal so far. If the caller has exited meanwhile, this fails.
     print(flush=True)
 
     os.umask(0o022)
-    options = "durable" if column == "durable" else "rw"
     bed = Testbed(name, PROGRAMS[name], SITUATIONS[situation], options)
     try:
         if column == "nfs":

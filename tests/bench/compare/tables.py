@@ -32,7 +32,10 @@ TABLES = {
     },
 }
 TABLE_ROWS = [row for table in TABLES.values() for row in table]
-HEADINGS = {"new": "dfs", "durable": "with `-o durable`", "nfs": "NFS", "moosefs": "MooseFS"}
+HEADINGS = {
+    "new": "dfs", "buffered": "with `-o buffered`", "durable": "with `-o durable`",
+    "nfs": "NFS", "moosefs": "MooseFS",
+}
 PEERS = "nfs", "moosefs"
 
 

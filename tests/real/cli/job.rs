@@ -379,7 +379,7 @@ fn run_fails_if_any_host_has_lost_changes() {
         let script = format!("mount=$(pgrep -x dfs-mount)\n{fault}\n");
         hosts.temp.file("fault", script.as_bytes());
         let command = format!("ssh b bash -e <{}/fault", hosts.temp.path().display());
-        let run = "dfs run --memory 64MiB --hosts a,b -o revoke_after=4s /tmp/job";
+        let run = "dfs run --memory 64MiB --hosts a,b --buffered -o revoke_after=4s /tmp/job";
 
         let stderr = hosts.fails(0, &format!("{run} -- {command}"), 1);
         assert!(stderr.contains(&format!("b: the mount {reason}")), "{stderr}");

@@ -234,7 +234,7 @@ fn p10_panicking_operation_is_skipped() {
     wait_until(Duration::from_secs(60), "the protocol level is raised", || {
         cluster.dfs_json(&["status"])["level"] == dfs_proto::level::Level::OWN.number()
     });
-    let one = Mount::new(&cluster);
+    let one = Mount::buffered(&cluster);
     let other = Mount::new(&cluster);
     let error = cluster.dfs(&["mkdir", "/dfs-test-panic"]).failed();
     assert!(error.contains("internal error"), "{error}");

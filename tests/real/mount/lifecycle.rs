@@ -455,7 +455,7 @@ fn sigterm_keeps_acknowledged_writes() {
 fn exits_after_one_timeout_without_cluster() {
     require!(Fuse);
     let mut cluster = Cluster::start(1);
-    let mut mount = Mount::new(&cluster);
+    let mut mount = Mount::buffered(&cluster);
     fs::write(mount.path().join("f"), random_bytes(1, 300_000)).unwrap();
     cluster.nodes[0].kill();
     mount.signal(libc::SIGTERM);
@@ -529,7 +529,7 @@ fn exits_when_cluster_is_replaced() {
 fn dfs_umount_reports_data_loss() {
     require!(Fuse);
     let mut cluster = Cluster::start(1);
-    let mount = Mount::new(&cluster);
+    let mount = Mount::buffered(&cluster);
     fs::write(mount.path().join("f"), random_bytes(1, 300_000)).unwrap();
     cluster.nodes[0].kill();
     let point = mount.path().to_str().expect("UTF-8");

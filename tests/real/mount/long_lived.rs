@@ -80,7 +80,9 @@ type Fault = fn(&Cluster, &mut Mount, &Mount) -> Option<Mount>;
 fn run_through(fault: Fault, names: &[&'static str]) -> Vec<&'static str> {
     let cluster = Cluster::start(1);
     let other = Mount::new(&cluster);
-    let mut processes = vec![Mount::impatient(&cluster)];
+    // Otherwise they would have nothing to lose between two attempts.
+    let options = "op_timeout=10s,revoke_after=4s,buffered";
+    let mut processes = vec![Mount::with(&["--nodes", &cluster.addresses(), "-o", options])];
     let mut programs = Vec::from_iter(names.iter().map(|name| Program::start(name, &processes[0])));
 
     for program in &mut programs {

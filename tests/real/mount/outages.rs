@@ -74,7 +74,7 @@ fn no_way_of_unmounting_waits_out_an_outage() {
         "mount --bind $M $BOUND; trap 'umount -il $BOUND' EXIT; ! $DFS umount $M",
         "kill $PID",
     ];
-    let options = ["--nodes", &cluster.addresses(), "-o", "op_timeout=10m"];
+    let options = ["--nodes", &cluster.addresses(), "-o", "op_timeout=10m,buffered"];
     let mut mounts = ways.map(|_| Mount::with(&options));
     // The first write reserves space, so that the mount can buffer the second.
     let setup = "exec 3>$$; echo stored >&3; sync $$";

@@ -133,22 +133,56 @@ fn o_sync_write_survives_mount_crash() {
 }
 
 #[test]
-fn finished_work_survives_mount_crash() {
+fn renamed_directory_survives_crash_of_buffered_mount() {
     require!(Fuse);
-    let (cluster, renamer, other) = two_mounts();
-    let durable = Mount::with(&["--nodes", &cluster.addresses(), "-o", "durable"]);
+    let (cluster, other, _) = two_mounts();
+    let renamer = Mount::buffered(&cluster);
     let bytes = random_bytes(4, 70_000);
 
     fs::create_dir_all(renamer.path().join("attempt/part")).unwrap();
     fs::write(renamer.path().join("attempt/part/f"), &bytes).unwrap();
-    fs::create_dir(durable.path().join("out")).unwrap();
     fs::rename(renamer.path().join("attempt"), renamer.path().join("task")).unwrap();
     renamer.signal(libc::SIGKILL);
-    fs::write(durable.path().join("out/f"), &bytes).unwrap();
-    durable.signal(libc::SIGKILL);
 
     assert_same(&other.path().join("task/part/f"), &bytes);
-    assert_same(&other.path().join("out/f"), &bytes);
+}
+
+#[test]
+fn p3_finished_files_survive_mount_crash() {
+    require!(Fuse);
+    let (cluster, other, _) = two_mounts();
+    let bytes = random_bytes(4, 70_000);
+    let ways = ["close", "empty", "read-only", "rename", "link", "fsync"];
+    for way in ways {
+        let writer = Mount::with(&["--nodes", &cluster.addresses()]);
+        let path = |name| writer.path().join(way).join(name);
+        fs::create_dir_all(path("earlier")).unwrap();
+        let mut open = File::create(path("open")).unwrap();
+        open.write_all(&bytes).unwrap();
+        // Such a removal makes the mount hold back its next changes for a second.
+        fs::create_dir(path("brief")).and_then(|()| fs::remove_dir(path("brief"))).unwrap();
+        fs::create_dir(path("earlier/directory")).unwrap();
+
+        let mut reader = OpenOptions::new();
+        match way {
+            "close" => fs::write(path("done"), &bytes),
+            "empty" => fs::write(path("done"), ""),
+            "read-only" => {
+                reader.read(true).custom_flags(libc::O_CREAT).open(path("done")).map(drop)
+            }
+            "rename" => fs::rename(path("open"), path("done")),
+            "link" => fs::hard_link(path("open"), path("done")),
+            _ => open.sync_all(),
+        }
+        .unwrap();
+        writer.signal(libc::SIGKILL);
+
+        let directory = other.path().join(way);
+        let is_empty = matches!(way, "empty" | "read-only");
+        let file = directory.join(if way == "fsync" { "open" } else { "done" });
+        assert_same(&file, if is_empty { &[] } else { &bytes });
+        assert!(directory.join("earlier/directory").is_dir(), "{way}");
+    }
 }
 
 #[test]

@@ -154,6 +154,7 @@ fn one_interleaved_writer_compacts_for_all() {
 fn renamed_small_files_are_compacted_in_batches() {
     const FILES: u64 = 150;
     let mut cluster = Cluster::new(135, 3);
+    cluster.run.world.durability = Durability::Buffered;
     let client = cluster.writeback_client();
     let parent = cluster.add_inode(client, create_op(ROOT, "own", NewKind::Directory, true));
     let mut files = Vec::new();

@@ -64,6 +64,7 @@ const ONE_FLUSH: [(u64, u64, u64); 2] = [(0, 0, 0), (1, 0, 1)];
 #[test]
 fn metadata_changes_share_one_flush() {
     let mut cluster = Cluster::new(40, 3);
+    cluster.run.world.durability = Durability::Buffered;
     let client = cluster.writeback_client();
     let own = cluster.create_delegated(client, ROOT, "own", NewKind::Directory);
     cluster.run.run_for(COMMIT_WITHIN); // Let the session's watermarks be logged.
@@ -351,6 +352,7 @@ fn first_lookup_needs_no_recall_retry() {
 #[test]
 fn links_and_renames_of_small_files_are_batched() {
     let mut cluster = Cluster::new(54, 3);
+    cluster.run.world.durability = Durability::Buffered;
     let client = cluster.writeback_client();
     let own = cluster.create_delegated(client, ROOT, "own", NewKind::Directory);
     cluster.run.run_for(COMMIT_WITHIN); // Let the session's watermarks be logged.
@@ -386,6 +388,7 @@ fn links_and_renames_of_small_files_are_batched() {
 #[test]
 fn renaming_a_large_new_file_adds_no_log_entry() {
     let mut cluster = Cluster::new(56, 3);
+    cluster.run.world.durability = Durability::Buffered;
     let client = cluster.writeback_client();
     let own = cluster.create_delegated(client, ROOT, "own", NewKind::Directory);
     cluster.run.run_for(COMMIT_WITHIN); // Let the session's watermarks be logged.

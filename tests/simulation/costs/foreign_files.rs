@@ -36,6 +36,7 @@ fn tree(seed: u64) -> Tree {
 /// Builds the tree. `bug` is a bug to inject into both clients.
 fn tree_with(seed: u64, bug: Option<InjectedBug>) -> Tree {
     let mut cluster = Cluster::new(seed, 3);
+    cluster.run.world.durability = Durability::Buffered;
     cluster.run.world.injected_bug = bug;
     let creator = cluster.writeback_client();
     let client = cluster.writeback_client();
@@ -217,6 +218,7 @@ fn refused_delegations_need_no_return() {
 #[test]
 fn delegation_is_returned_after_rename() {
     let mut cluster = Cluster::new(67, 3);
+    cluster.run.world.durability = Durability::Buffered;
     let other = cluster.writeback_client();
     let client = cluster.writeback_client();
     let own = cluster.add_inode(client, create_op(ROOT, "own", NewKind::Directory, true));

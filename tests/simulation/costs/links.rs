@@ -102,6 +102,7 @@ impl Cluster {
 fn small_files_of_many_machines_bypass_the_leader() {
     let most_sent = [1, 2, 3, 4].map(|seed| {
         let mut cluster = Cluster::new(seed, 8).linked(200);
+        cluster.run.world.durability = Durability::Buffered;
         let clients = Vec::from_iter((0..8).map(|node| cluster.beside(node).writeback_client()));
         let sent = cluster.percent_sent(8 * 150 * 16_000, |cluster| {
             cluster.publish_files(&clients, 150, 16_000);

@@ -37,6 +37,7 @@ mod watched;
 mod writeback;
 
 use bytes::Bytes;
+use dfs_client::environment::Durability;
 use dfs_client::{Call, Counters, Located, Reply};
 use dfs_node::node::{Node, Start};
 use dfs_proto::cluster::placement;

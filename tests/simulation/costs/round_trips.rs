@@ -410,3 +410,30 @@ fn program_that_keeps_syncing_its_directory_keeps_the_delegation() {
         assert!(cluster.leader().namespace().writer(table).is_some());
     }
 }
+
+/// A Raft commit takes two round trips.
+#[test]
+fn safe_calls_wait_for_one_commit() {
+    let mut cluster = Cluster::distant(14);
+    let (client, other) = (cluster.writeback_client(), cluster.client());
+    let own = cluster.add(client, ROOT, "own", NewKind::Directory);
+    let foreign = cluster.add(other, ROOT, "foreign", NewKind::Directory);
+    (0..20).for_each(|it| _ = cluster.add(other, foreign, &it.to_string(), NewKind::File));
+    cluster.run.run_for(3 * SECOND);
+    let mut trips_of_20 = |work: &dyn Fn(&mut Cluster, &str)| {
+        cluster.round_trips(|cluster| (0..20).for_each(|it| work(cluster, &it.to_string())))
+    };
+
+    let closes = trips_of_20(&|cluster, text| {
+        let ino = cluster.add(client, own, text, NewKind::File);
+        cluster.write(client, ino, 0, &content(ino.0, 4000));
+        cluster.call(client, Call::Sync { ino });
+        cluster.close(client, ino);
+    });
+    let renames = [own, foreign].map(|parent| {
+        trips_of_20(&|cluster, text| {
+            cluster.call(client, rename(parent, name(text), name(&format!("{text}.new"))));
+        })
+    });
+    assert!(closes <= 44 && renames.iter().all(|it| *it <= 44), "{closes}, {renames:?}");
+}

@@ -41,6 +41,7 @@ fn scattered_changes_cost_a_few_requests_per_directory() {
         [("unlink", true, true), ("rename", false, true), ("move", true, false)]
     {
         let mut cluster = Cluster::new(72, 3);
+        cluster.run.world.durability = Durability::Buffered;
         let [creator, client] = [(); 2].map(|()| cluster.writeback_client());
         let mut files = spread_files(&mut cluster, creator, 50, 1500);
         if creator_exits {

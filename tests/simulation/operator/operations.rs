@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use dfs_client::Call;
+use dfs_client::environment::Durability;
 use dfs_node::node::{Node, Start};
 use dfs_proto::health::{self, Code};
 use dfs_proto::level::Level;
@@ -71,6 +72,7 @@ impl Operator {
             World::new(seed, Speed { latency_ns, jitter_ns: latency_ns, ns_per_byte: 8 });
         world.caches = random.chance(2, 3);
         world.writeback = world.caches;
+        world.durability = [Durability::Safe, Durability::Buffered][seed as usize % 2];
         world.compression = crate::world::Compression::Half;
         let mut layout = Layout::draw(&mut random);
         layout.linger = (mix == Mix::All && random.chance(1, 2)).then_some(LINGER);

@@ -1,6 +1,7 @@
 //! Scripted cases of replica placement on machines with several nodes.
 
 use bytes::Bytes;
+use dfs_client::environment::Durability;
 use dfs_client::{Call, Reply};
 use dfs_node::node::Start;
 use dfs_proto::health::{self, Code};
@@ -122,6 +123,7 @@ fn chunk_on_two_hosts_of_one_zone_is_reported() {
 fn journaled_rename_survives_the_departure_of_all_holders() {
     with_seeds(3, |seed| {
         let mut site = cluster(seed, &[AMPLE_MEMORY; 4]);
+        site.world.durability = Durability::Buffered;
         site.open_caching_console();
         site.call(Call::Map).expect("the client learns the cluster's level");
         let parent = created(&mut site, delegated_create(ROOT, "work", NewKind::Directory));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use dfs_client::environment::Durability;
 use dfs_client::{Call, Event as ClientEvent, Reply};
 use dfs_node::namespace::Namespace;
 use dfs_node::node::{NodeConfig, Start};
@@ -151,6 +152,11 @@ impl Run {
         world.caches = plan.seed % 2 == 1;
         world.writeback = !plan.seed.is_multiple_of(3);
         world.batches = plan.batches;
+        // Workloads rarely close, so they reach the long journals and the losses only with
+        // `buffered`.
+        if !plan.faults.is_empty() && (plan.scenario.is_none() || plan.seed % 4 < 2) {
+            world.durability = Durability::Buffered;
+        }
         world.injected_bug = bug;
         if plan.scenario.is_some() {
             world.compression = crate::world::Compression::Half;
@@ -163,7 +169,7 @@ impl Run {
                 world.local_nodes.insert(plan.client_host(client), node);
             }
             if plan.seed.is_multiple_of(7) {
-                world.durable_clients.insert(plan.client_host(1));
+                world.durability_on.insert(plan.client_host(1), Durability::Durable);
             }
             world.placement =
                 plan.seed.is_multiple_of(5).then_some(dfs_client::environment::Placement::Local);

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use dfs_client::environment::Durability;
 use dfs_client::{Call, Reply};
 use dfs_proto::random::Random;
 use dfs_proto::status::Status;
@@ -101,7 +102,7 @@ impl Scene {
         let mut run = Run::new(plan, None);
         run.form();
 
-        run.world.writeback = true;
+        (run.world.writeback, run.world.durability) = (true, Durability::Buffered);
         run.world.revoke_after = Some(Duration::from_secs(4));
         let worker = run.start_client(0);
         (run.world.caches, run.world.writeback) = (false, false);

@@ -2,6 +2,7 @@
 
 mod budgets;
 pub mod busy_directories;
+pub mod closed_files;
 pub mod consistency;
 pub mod covered_files;
 mod dead_connections;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use dfs_client::environment::Environment;
+use dfs_client::environment::{Durability, Environment};
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
@@ -58,6 +58,7 @@ impl Scene {
         run.world.mount(worker).set_environment(Environment {
             description: Some(ClientDescription { host_name: "w".into(), ..Default::default() }),
             revoke_after: Some(Duration::from_secs(4)),
+            durability: Durability::Buffered,
             ..Environment::default()
         });
 

@@ -551,5 +551,5 @@ fn new_names_have_complete_data() {
 
 #[test]
 fn emptied_directories_can_be_removed() {
-    check(64, remove_trees, &["pipelined operations refused"]);
+    check(192, remove_trees, &["pipelined operations refused"]);
 }

@@ -196,7 +196,7 @@ fn a_stream_is_as_fast_as_unordered_writes() {
             let at = WriteAt::Offset(offset);
             let call = match is_ordered {
                 true => Call::WritePiece(stream.piece(ino, offset, bytes)),
-                false => Call::Write { ino, at, bytes, kill_privileges: false }.into(),
+                false => Call::Write { ino, at, bytes, kill_privileges: false },
             };
             in_flight.push_back(run.send(client, call));
             if in_flight.len() == WINDOW {

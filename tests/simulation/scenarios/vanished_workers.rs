@@ -1,13 +1,14 @@
 //! A worker's machine can vanish at any moment, so its mount must not keep finished work to itself.
 //!
 //! 1. When the rename of a directory returns, the cluster has it, and everything below it.
-//! 2. With `durable`, the same holds for every close, `munmap` and change of a name.
+//! 2. The same holds for `munmap`, and with `durable` for every change of a name.
 //! 3. Two seconds after a directory's fsync, the mount blocks nobody beyond its lease. It never
 //!    blocks the way to another machine's directory.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use dfs_client::environment::Durability;
 use dfs_client::{Call, Reply};
 use dfs_proto::level::Level;
 use dfs_proto::posix::locks::LOCK_DELEGATION_KEY;
@@ -43,7 +44,7 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(seed: u64, is_durable: bool) -> Scene {
+    fn new(seed: u64, durability: Durability) -> Scene {
         // Slow enough that nothing reaches the leader between a call's return and its check.
         let speed = Speed { latency_ns: 2 * MILLISECOND, jitter_ns: MILLISECOND, ns_per_byte: 1 };
         let mut run = Run::new(Plan { speed, ..quiet_plan(seed) }, None);
@@ -53,13 +54,18 @@ impl Scene {
         run.world.writeback = true;
         let other = run.start_client(1);
         let (host, nodes) = (run.plan.client_host(0), (0..3).map(|it| run.plan.address(it)));
-        run.world.durable_clients.extend(is_durable.then_some(host));
+        run.world.durability_on.insert(host, durability);
         let worker = run.world.start_mount(host, nodes.collect());
         run.run_for(2 * SECOND);
 
         let top = run.create(other, ROOT, "jobs", NewKind::Directory);
         let (entries, sizes) = Default::default();
         Scene { run, random: Random::new(seed), worker, other, top, entries, sizes }
+    }
+
+    /// With or without `buffered`.
+    fn either(seed: u64) -> Scene {
+        Scene::new(seed, [Durability::Safe, Durability::Buffered][(seed / 2 % 2) as usize])
     }
 
     fn pick<T: Clone>(&mut self, items: Vec<T>) -> Option<T> {
@@ -218,7 +224,7 @@ impl Scene {
 #[test]
 fn renaming_a_directory_commits_it() {
     with_seeds(24, |seed| {
-        let mut scene = Scene::new(seed, false);
+        let mut scene = Scene::either(seed);
         (0..150).for_each(|_| scene.step(true));
     });
 }
@@ -226,7 +232,7 @@ fn renaming_a_directory_commits_it() {
 #[test]
 fn committed_task_is_complete_and_free_for_others() {
     with_seeds(8, |seed| {
-        let mut scene = Scene::new(seed, false);
+        let mut scene = Scene::either(seed);
         let attempt = scene.make((ROOT, name("attempt")), NewKind::Directory);
         let part = scene.make((attempt, name("part")), NewKind::Directory);
         let [written, mapped] = ["a", "b"].map(|it| scene.make((part, name(it)), NewKind::File));
@@ -255,7 +261,7 @@ fn committed_task_is_complete_and_free_for_others() {
 #[test]
 fn durable_mount_keeps_nothing_to_itself() {
     with_seeds(8, |seed| {
-        let mut scene = Scene::new(seed, true);
+        let mut scene = Scene::new(seed, Durability::Durable);
         for _ in 0..60 {
             scene.step(false);
             scene.assert_committed(scene.below(scene.top));
@@ -268,9 +274,10 @@ fn durable_mount_keeps_nothing_to_itself() {
 }
 
 #[test]
-fn durable_mount_commits_stores_after_the_last_close() {
+fn stores_after_the_last_close_are_committed() {
     with_seeds(6, |seed| {
-        let mut scene = Scene::new(seed, true);
+        let mut scene =
+            Scene::new(seed, [Durability::Safe, Durability::Durable][seed as usize % 2]);
         scene.run.world.mount(scene.worker).set_linux(Linux::V6_18);
         let ino = scene.make((scene.top, name("output")), NewKind::File);
 
@@ -309,7 +316,7 @@ fn durable_mount_commits_stores_after_the_last_close() {
 #[test]
 fn synced_mount_blocks_nobody() {
     with_seeds(12, |seed| {
-        let mut scene = Scene::new(seed, false);
+        let mut scene = Scene::either(seed);
         for _ in 0..10 {
             let entry = scene.new_entry(InodeId(0));
             let directory = scene.make(entry, NewKind::Directory);
@@ -334,7 +341,7 @@ fn synced_mount_blocks_nobody() {
 
 #[test]
 fn idle_open_file_blocks_nobody() {
-    let mut scene = Scene::new(1, false);
+    let mut scene = Scene::either(1);
     let log = scene.make((scene.top, name("log")), NewKind::File);
     scene.append(log, false);
     scene.run.call_ok(scene.worker, Call::Sync { ino: log });
@@ -346,7 +353,7 @@ fn idle_open_file_blocks_nobody() {
 #[test]
 fn reader_that_has_finished_blocks_no_writer() {
     for syncs in [true, false] {
-        let mut scene = Scene::new(1, false);
+        let mut scene = Scene::either(1);
         let (run, worker) = (&mut scene.run, scene.worker);
         let ino = run.create(scene.other, scene.top, "database", NewKind::File);
         run.run_for(15 * SECOND);
@@ -378,7 +385,7 @@ fn reader_that_has_finished_blocks_no_writer() {
 #[test]
 fn way_to_another_machines_directory_stays_open() {
     with_seeds(24, |seed| {
-        let mut scene = Scene::new(seed, false);
+        let mut scene = Scene::either(seed);
         let (worker, other, jobs) = (scene.worker, scene.other, scene.top);
         let creator = scene.pick(vec![worker, other]).unwrap();
         let team = scene.run.create(creator, jobs, "team", NewKind::Directory);
@@ -417,7 +424,7 @@ fn way_to_another_machines_directory_stays_open() {
 #[test]
 fn removing_old_jobs_keeps_their_parent_open() {
     with_seeds(4, |seed| {
-        let mut scene = Scene::new(seed, false);
+        let mut scene = Scene::either(seed);
         let (run, worker, other, jobs) = (&mut scene.run, scene.worker, scene.other, scene.top);
         let texts = || (0..10).map(|number| number.to_string());
         run.create(other, jobs, "own", NewKind::Directory);

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
 
-use dfs_client::environment::{Environment, Placement};
+use dfs_client::environment::{Durability, Environment, Placement};
 use dfs_client::{Call, Config, Event as ClientEvent, Reply};
 use dfs_mount::fs::translate::Options;
 use dfs_node::node::{Linger, Node, NodeConfig};
@@ -132,8 +132,9 @@ pub struct World {
     pub writeback: bool,
     /// Which of the new clients and mounts compress.
     pub compression: Compression,
-    /// The hosts whose clients have `-o durable`.
-    pub durable_clients: BTreeSet<Host>,
+    /// That of new clients, unless their host is in `durability_on`.
+    pub durability: Durability,
+    pub durability_on: BTreeMap<Host, Durability>,
     /// The [`Mount::kill_after`] of all mounts while the workloads run.
     pub kill_after: Option<std::time::Duration>,
     /// How often each client was told that its chunks lack replicas, since its last call ended.
@@ -152,7 +153,7 @@ pub struct World {
     pub delegations_max: u32,
     /// The worker threads of new clients and mounts, if they have any.
     pub workers: Option<WorkerOptions>,
-    /// A bug to inject into new clients and mounts.
+    /// A bug to inject into new processes.
     pub injected_bug: Option<InjectedBug>,
     /// Hosts whose clients emulate an older release.
     pub older_clients: BTreeMap<Host, Level>,
@@ -245,7 +246,8 @@ impl World {
             caches: false,
             writeback: false,
             compression: Compression::None,
-            durable_clients: BTreeSet::new(),
+            durability: Durability::Safe,
+            durability_on: BTreeMap::new(),
             cache_bytes: None,
             delegations_max: u32::MAX,
             workers: None,
@@ -393,7 +395,7 @@ impl World {
             placement,
             compresses,
             timeouts: caches.then(|| dfs_client::timeouts::Timeouts::of_mount(self.op_timeout)),
-            is_durable: self.durable_clients.contains(&host),
+            durability: self.durability_on.get(&host).copied().unwrap_or(self.durability),
             revoke_after,
             ..Environment::default()
         });

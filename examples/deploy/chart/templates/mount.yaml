@@ -5,6 +5,12 @@
 {{- if .Values.mount.compress }}
 {{- $required = append $required "compress" }}
 {{- end }}
+{{- if and .Values.mount.buffered .Values.mount.durable }}
+{{- fail "mount.buffered and mount.durable exclude each other" }}
+{{- end }}
+{{- if .Values.mount.buffered }}
+{{- $required = append $required "buffered" }}
+{{- end }}
 {{- if .Values.mount.durable }}
 {{- $required = append $required "durable" }}
 {{- end }}

@@ -309,7 +309,8 @@ fn write_error_is_reported_only_in_its_volume() {
         let [Ok(first), Ok(second)] = [&a, &b].map(create) else { return false };
         let files = [first, second];
         let _earlier_losses = [&a, &b].map(sync);
-        files.into_iter().for_each(|mut file| file.write_all(b"lost").unwrap());
+        // They stay open, because a close would commit them.
+        files.iter().for_each(|mut file| file.write_all(b"lost").unwrap());
         machine.signal_mount(libc::SIGSTOP);
         // Reading the files makes the cluster evict the stopped mount's session, so its buffered
         // writes are lost.

@@ -20,8 +20,6 @@ pub(crate) struct Facts<'a> {
     /// Whether the kernel takes a page for clean as soon as it has queued a copy. `munmap` then
     /// does not wait for the mount. That is so before Linux 6.16.
     pub queues_writebacks: bool,
-    /// Whether the mount has the option `durable`.
-    pub is_durable: bool,
     pub file: &'a dyn Fn(InodeId) -> FileFacts,
     /// Whether the request is a write that bypasses the page cache.
     pub is_direct_write: &'a dyn Fn(&Request) -> bool,
@@ -39,6 +37,8 @@ pub(crate) struct FileFacts {
     /// Whether any delegation shows that no other mount has changed the file since it was seen.
     pub is_leased: bool,
     pub may_have_holes: bool,
+    /// See [`dfs_client::Core::syncs_at_close`].
+    pub syncs_at_close: bool,
     /// Whether the kernel may have pages, or writebacks that it has yet to send.
     pub has_pages: bool,
     /// An upper bound on the size of its pages.

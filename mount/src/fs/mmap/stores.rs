@@ -61,8 +61,8 @@ impl Mappings {
             handle,
             bytes: offset..offset + bytes.len() as u64,
             sync,
-            // A durable mount commits at each close, but there may be no further one.
-            needs_commit: facts.is_durable && may_follow_close,
+            // A close would commit these stores, but there may be no further one.
+            needs_commit: may_follow_close && (facts.file)(ino).syncs_at_close,
             is_unawaited: facts.queues_writebacks && may_follow_close,
             changes: parts.clone(),
             parts,

@@ -40,7 +40,6 @@ impl Scene {
             now: self.now,
             has_lease: true,
             queues_writebacks: false,
-            is_durable: false,
             file: &|_| self.file,
             is_direct_write: &|_| false,
             misses_dirty_pages: &|_, _| false,

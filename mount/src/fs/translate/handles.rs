@@ -1,6 +1,6 @@
 //! The tables of open file handles, directory streams and kernel lookup counts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use dfs_proto::id_map::IdMap;
@@ -18,6 +18,10 @@ struct OpenInode {
     /// Whether the client holds an open reference, which stops the cluster from deleting the inode
     /// when it is unlinked.
     is_held: bool,
+    /// Whether this mount has created or written the file while it was open.
+    is_changed: bool,
+    /// Whether its next rename or link must fail, because it has lost changes.
+    is_incomplete: bool,
 }
 
 /// An open directory. Buffers one batch of entries between requests.
@@ -52,6 +56,8 @@ pub(crate) struct Batch {
 #[derive(Debug, Default)]
 pub(crate) struct Handles {
     files: IdMap<Handle, InodeId>,
+    /// The handles that CREATE has returned.
+    pub(super) creators: BTreeSet<Handle>,
     streams: BTreeMap<Handle, DirectoryStream>,
     inodes: IdMap<InodeId, OpenInode>,
     /// The kernel's lookup count for each inode.
@@ -72,6 +78,30 @@ impl Handles {
         self.inodes.entry(ino).and_modify(|open| open.is_held = true);
     }
 
+    pub(crate) fn on_changed(&mut self, ino: InodeId) {
+        self.inodes.entry(ino).and_modify(|open| open.is_changed = true);
+    }
+
+    /// Whether this mount has created or written the file while it was open.
+    pub(crate) fn is_changed(&self, ino: InodeId) -> bool {
+        self.inodes.get(&ino).is_some_and(|open| open.is_changed)
+    }
+
+    /// Called for a loss that the file's writer learns of only when it closes the file.
+    pub(crate) fn on_lost(&mut self, ino: InodeId) {
+        self.inodes.entry(ino).and_modify(|open| open.is_incomplete |= open.is_changed);
+    }
+
+    /// Whether the file is still open since such a loss. This is true only once.
+    pub(super) fn take_incomplete(&mut self, ino: InodeId) -> bool {
+        self.inodes.get_mut(&ino).is_some_and(|open| std::mem::take(&mut open.is_incomplete))
+    }
+
+    /// Whether the handle has created its file, which even a read-only one can.
+    pub(crate) fn is_creator(&self, handle: Handle) -> bool {
+        self.creators.contains(&handle)
+    }
+
     /// Allocates the handle for an open that was registered with [`Handles::add_ref`].
     pub(crate) fn finish_open(&mut self, ino: InodeId) -> Handle {
         assert!(self.inodes.contains_key(&ino), "`add_ref` must be called before `finish_open`");
@@ -89,6 +119,7 @@ impl Handles {
 
     /// Removes a handle. Returns its inode, which the caller passes to [`Handles::drop_ref`].
     pub(crate) fn close(&mut self, handle: Handle) -> Option<InodeId> {
+        self.creators.remove(&handle);
         self.files.remove(&handle)
     }
 
@@ -102,6 +133,7 @@ impl Handles {
         self.skip(handle.0);
         self.add_ref(ino);
         self.on_held(ino);
+        self.on_changed(ino);
         self.lookups.entry(ino).or_insert(1);
         if is_directory {
             self.streams.insert(handle, DirectoryStream::new(ino));
@@ -131,7 +163,7 @@ impl Handles {
     }
 
     /// The handles of a file or directory.
-    pub(super) fn of_inode(&self, ino: InodeId) -> impl Iterator<Item = Handle> {
+    pub(crate) fn of_inode(&self, ino: InodeId) -> impl Iterator<Item = Handle> {
         let files = self.files.select(|_, open| *open == ino).map(|(handle, _)| *handle);
         let streams = self.streams.iter().filter(move |(_, stream)| stream.ino == ino);
         files.chain(streams.map(|(handle, _)| *handle))

@@ -34,6 +34,8 @@ impl Translator {
             holds_lock: self.locks.owners(handle).any(|(kind, key)| holds_lock(ino, kind, key)),
             is_fenced: self.locks.check(handle).is_err(),
             has_error: self.losses.errors.has_handle(handle),
+            fails_close: self.locks.close_errors.contains_key(&handle),
+            is_creator: self.opens.handles.is_creator(handle),
         })
     }
 
@@ -45,6 +47,10 @@ impl Translator {
         );
         for open in handles {
             self.opens.handles.inherit(open.handle, open.ino, open.is_directory);
+            self.opens.handles.creators.extend(open.is_creator.then_some(open.handle));
+            self.locks
+                .close_errors
+                .extend(open.fails_close.then_some((open.handle, Status::SessionGone)));
             self.opens.unseen.insert(open.ino);
             if open.is_directory {
                 self.losses.parents.on_directory_used(open.ino);
@@ -52,7 +58,8 @@ impl Translator {
             let may_rely_on_lock =
                 locked.contains(&open.ino) && open.mode.is_some() && !open.has_locked;
             if open.is_fenced || open.holds_lock || may_rely_on_lock {
-                self.locks.fence(open.handle, open.mode.is_some());
+                self.locks
+                    .fence(open.handle, open.mode.is_some() || open.is_fenced && open.is_creator);
             }
         }
         self.on_new_session();

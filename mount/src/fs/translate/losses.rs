@@ -150,12 +150,30 @@ impl Losses {
     }
 
     /// Fails if the request is a create, link or rename that has to report a loss.
-    pub(super) fn admit(&mut self, token: Token) -> Result<(), Status> {
+    pub(super) fn admit(
+        &mut self,
+        token: Token,
+        request: &Request,
+        handles: &mut Handles,
+    ) -> Result<(), Status> {
         if !self.errors.has_ever_lost() {
             return Ok(());
         }
         let watched = self.requests.get(&token).copied();
-        watched.and_then(|watched| self.report_change(watched)).map_or(Ok(()), Err)
+        let error = watched.and_then(|watched| self.report_change(watched));
+
+        // Another program may have taken the directory's error.
+        let published = match (request, watched) {
+            (&Request::Link { ino, .. }, _) => [Some(ino), None],
+            (_, Some(Watched::Rename { from, to, mode })) => {
+                let exchanged = self.parents.inode_at(to).filter(|_| mode == RenameMode::Exchange);
+                [self.parents.inode_at(from), exchanged]
+            }
+            _ => [None; 2],
+        };
+        let incomplete =
+            published.into_iter().flatten().filter(|ino| handles.take_incomplete(*ino));
+        error.or((incomplete.count() > 0).then_some(Status::SessionGone)).map_or(Ok(()), Err)
     }
 
     /// Learns from a reply, or replaces it with the error that its request has to report. Returns

@@ -51,7 +51,7 @@ use crate::fs::requests::{
 };
 use appends::{Append, Appends};
 use calls::{CallId, CallQueue, Continuation, Deferred, PendingCreate};
-use handles::Batch;
+use handles::{Batch, Handles};
 use locks::HandleLocks;
 use losses::Losses;
 use opens::{CreateOrigin, Opens, create_op};
@@ -162,10 +162,19 @@ impl Translator {
             return;
         }
 
-        let started = self.losses.admit(token).and_then(|()| self.start(token, context, request));
+        let admitted = self.losses.admit(token, &request, &mut self.opens.handles);
+        let started = admitted.and_then(|()| self.start(token, context, request));
         if let Err(status) = started {
             self.calls.reply(token, Reply::Error(status));
         }
+    }
+
+    pub(crate) fn handles(&self) -> &Handles {
+        &self.opens.handles
+    }
+
+    pub(crate) fn handles_mut(&mut self) -> &mut Handles {
+        &mut self.opens.handles
     }
 
     /// Starts a FLUSH that first commits the file.
@@ -372,7 +381,7 @@ impl Translator {
             self.losses.record(ino, Status::SessionGone);
         }
         for (handle, _) in self.opens.handles.files().filter(|(_, ino)| files.contains(ino)) {
-            self.locks.fence(handle, is_writable(handle));
+            self.locks.fence(handle, is_writable(handle) || self.opens.handles.is_creator(handle));
         }
     }
 
@@ -396,7 +405,8 @@ impl Translator {
         status: Status,
         is_writable: impl Fn(Handle) -> bool,
     ) {
-        let handles = self.opens.handles.files().filter(|it| it.1 == ino && is_writable(it.0));
+        let is_writer = |handle| is_writable(handle) || self.opens.handles.is_creator(handle);
+        let handles = self.opens.handles.files().filter(|it| it.1 == ino && is_writer(it.0));
         self.locks.close_errors.extend(handles.map(|(handle, _)| (handle, status)));
     }
 

@@ -163,9 +163,13 @@ impl Opens {
 
     fn finish(&mut self, calls: &mut CallQueue, ino: InodeId, open: PendingOpen) {
         let handle = self.handles.finish_open(ino);
+        if open.create_reply.is_some() || open.truncate.is_some() {
+            self.handles.on_changed(ino);
+        }
         match open.create_reply {
             Some(attributes) => {
                 self.handles.count_lookup(ino);
+                self.handles.creators.insert(handle);
                 calls.reply(open.token, Reply::Created(handle, attributes));
             }
             None => calls.reply(open.token, Reply::Opened(handle)),

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use dfs_client::Call;
-use dfs_client::Client;
+use dfs_client::{Call, Client};
 use dfs_proto::limits;
 use dfs_proto::types::InodeId;
 use dfs_proto::wire::namespace::{Patch, Source, WriteAt};

@@ -6,8 +6,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use dfs_client::Call;
-use dfs_client::Client;
+use dfs_client::{Call, Client};
 use dfs_proto::limits::CHUNK_BYTES_MAX;
 use dfs_proto::status::Status;
 use dfs_proto::types::{ChunkHash, Name, Replicas};

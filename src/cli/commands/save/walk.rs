@@ -1000,7 +1000,7 @@ impl<'a> Saver<'a> {
                     continue;
                 }
                 let call = match length == u64::from(total) {
-                    true => Call::Read { ino, range }.into(),
+                    true => Call::Read { ino, range },
                     false => Call::ReadChunk { ino, offset: at },
                 };
                 plan.calls.push((object, total as usize, call));

@@ -89,6 +89,7 @@ impl DataPath {
                     acknowledged to the application");
                 debug_assert!(status == Status::Internal, "refused: {status:?} {lost:?}");
                 cluster.report_loss(lost.as_ref().map_or(&[], |lost| &lost.inos), status);
+                self.writeback.on_entry_lost(status);
                 // If the dropped entry was a rename or link that carried file data, the file may
                 // still exist under its old name. Report a failed commit, so that writeback retries
                 // the data.

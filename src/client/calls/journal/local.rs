@@ -3,9 +3,9 @@
 //! it, and on an inode to change its attributes.
 //!
 //! An operation updates the cache, appends an entry to the [journal](crate::requests::journal) and
-//! completes. The journal is sent to the leader in batches within a second, or sooner if a request
-//! depends on it. An error from the leader would come too late for the application, so this module
-//! makes the same checks as the leader in advance.
+//! completes, unless it is a rename or link that waits for its entry. The journal is sent to the
+//! leader in batches within a second, or sooner if a call depends on it. An error from the leader
+//! would come too late for the application, so this module makes the same checks in advance.
 //!
 //! Operations that are rare or need global knowledge always go to the leader: `RENAME_EXCHANGE`,
 //! moving a directory to another parent, and some [attribute changes](super::local_attributes). So

@@ -15,11 +15,12 @@ use crate::calls::Calls;
 use crate::calls::data_path::DataPath;
 use crate::calls::table::{Changed, Resume, Work};
 use crate::calls::write::machine::Write;
-use crate::calls::write::stream_queue::{Queued, Stage, StreamPiece};
+use crate::calls::write::stream_queue::{Queued, Stage};
 use crate::cluster::Cluster;
 use crate::ids::{CallId, Caller};
 use crate::interface::Call;
 use crate::io::Timer;
+use crate::write_stream::StreamPiece;
 
 /// Limits the uploaded data of all streams that waits for earlier pieces. If it could reach a
 /// node's limit for the session, the node would refuse the very pieces that it waits for.

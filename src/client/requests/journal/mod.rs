@@ -485,6 +485,11 @@ impl Journal {
         (!self.entries.is_empty()).then(|| self.newest())
     }
 
+    /// The last pending entry that does more than return a delegation.
+    pub(crate) fn last_change(&self) -> Option<u64> {
+        Some(self.first + self.entries.iter().rposition(Entry::is_change)? as u64)
+    }
+
     pub(crate) fn is_applied(&self, number: u64) -> bool {
         number < self.first
     }

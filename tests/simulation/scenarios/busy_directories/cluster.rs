@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use dfs_client::Call;
+use dfs_client::environment::Durability;
 use dfs_proto::injected_bug::InjectedBug;
 use dfs_proto::level::Level;
 use dfs_proto::random::Random;
@@ -51,6 +52,10 @@ impl Cluster {
         };
         let mut run = Run::new(plan, bug);
         (run.world.caches, run.world.writeback) = (true, true);
+        // Only then are closed files dirty when they are renamed.
+        if seed.is_multiple_of(3) {
+            run.world.durability = Durability::Buffered;
+        }
 
         run.form();
         run.run_until(60 * SECOND, "the level", |run| (run.level() < level).then(String::new));
