@@ -69,6 +69,10 @@ def test_exit_flushes_once_and_ends_the_session(cluster: dfs.LocalCluster) -> No
             file.write(b"data")
         for file in texts:
             file.write("data")
+        if sys.version_info >= (3, 14):
+            files[1].close()  # GzipFile no longer finishes at exit, even on a local file.
+        import warnings
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")
         if os.fork() == 0:
             os.close(2)  # The wrappers may complain that they cannot write.
             sys.exit()
