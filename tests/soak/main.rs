@@ -35,7 +35,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dfs_proto::random::Random;
-use dfs_test_support::{env_number, program, require, wait_until};
+use dfs_test_support::{env_number, program, require, wait_until, with_private_descriptors};
 
 use applications::Programs;
 use cluster::{Cluster, NODES};
@@ -84,8 +84,10 @@ fn soak(cluster: &mut Cluster, length: Duration, random: &mut Random) {
     let mounts: Vec<PathBuf> =
         cluster.mounts.iter().map(|mount| mount.path().to_path_buf()).collect();
     let run = Run::new();
-    let load = Load::start(&run, &mounts, random);
-    let programs = Programs::start(&run, &mounts);
+    // A child closes the files that it inherits, which waits while their mount is cut off. The
+    // command that ends that fault must not inherit any.
+    let load = with_private_descriptors(|| Load::start(&run, &mounts, random));
+    let programs = with_private_descriptors(|| Programs::start(&run, &mounts));
     let only = std::env::var("DFS_SOAK_FAULTS").unwrap_or_default();
     let only = only.split(',').filter(|kind| !kind.is_empty()).map(str::to_string).collect();
     let mut faults = Faults::new(random.next(), only);

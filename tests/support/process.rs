@@ -29,14 +29,15 @@ impl Drop for KillOnDrop {
 ///
 /// For tests that need a `close` to be the file's last. In the shared table, any child process that
 /// another test starts keeps the file open until its `exec`.
-pub fn with_private_descriptors(test: fn()) {
+pub fn with_private_descriptors<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     let isolated = move || {
         // SAFETY: closes only this new thread's copies of the descriptors, which nothing owns.
         // Before Linux 5.9 the call fails, and the table stays shared.
         unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE) };
         test()
     };
-    std::thread::spawn(isolated).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let result = std::thread::scope(|scope| scope.spawn(isolated).join());
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Streams the lines of the process's stdout.
